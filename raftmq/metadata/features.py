@@ -30,7 +30,7 @@ from raftmq.metadata.users import SessionEnded, UserEvent
 from raftmq.records.state import TopicKind
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 
-CLUSTER_VERSION = 10
+CLUSTER_VERSION = 11
 """The newest cluster version that this code understands."""
 BROUGHT = {
     1: "topics, producers, message ids, sessions, operations",
@@ -43,6 +43,7 @@ BROUGHT = {
     8: "more partitions for a topic, members of consumer groups that go back to earlier offsets",
     9: "logouts that end a session, Kafka's settings that topics keep, offsets deleted of topics that a group left",
     10: "transactions, topics that keep the newest record of each key",
+    11: "numbered transactions, queues and exchanges of RabbitMQ's clients, and the settings that came with them",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -62,6 +63,7 @@ UNDERSCORES = 9  # names of topics may begin with "__"; before, nodes take these
 OFFSETS_LEFT = 9  # coordinators may propose commands of version 5
 COMPACTION = 10  # topics may say that they are compacted, and leaders propose commands of version 7 for them
 TRANSACTIONS = 10  # there may be a topic of transactions, and with it all entries that belong to them
+AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each other of queues in their memory
 
 
 def needed_for(event: Event) -> int:
