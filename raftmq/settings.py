@@ -270,6 +270,42 @@ class QueueSettings(_WithDepth):
         api="depth.sample_one_in", log="depth.sample_one_in",
         help="With `overflow=sample`, of so many messages one stays.",
     )  # fmt: skip
+    depth_counts_leased: bool = setting(
+        True, BOOL, since=11, help="Whether messages that a worker has count for that depth."
+    )
+    at_overflow: Literal["drop", "park"] = setting(
+        "drop", CHOICE, choices=("drop", "park"), since=11,
+        help="What happens to messages that the depth limit drops: `park` makes dead letters of them.",
+    )  # fmt: skip
+    message_ttl_ms: int = setting(
+        0, MILLISECONDS, high=AGE_MAX_MS, since=11,
+        help="Messages expire so long after they were appended, or at their own `expires_at` if earlier; 0: only then.",
+    )  # fmt: skip
+    at_expiry: Literal["drop", "park"] = setting(
+        "drop", CHOICE, choices=("drop", "park"), since=11,
+        help="What happens to a message that expires: `park` makes a dead letter of it, on time.",
+    )  # fmt: skip
+    deliveries_max: int = setting(
+        0, COUNT, high=_KEYS_MAX, since=11,
+        help="A message that comes back after so many deliveries, failed or released, is parked or dropped; 0: no "
+        "limit.",
+    )  # fmt: skip
+    dead_letter_exchange: str = setting(
+        "", TEXT, high=255, since=11,
+        help="Publish parked messages to that exchange, instead of a topic. It need not exist yet.",
+    )  # fmt: skip
+    dead_letter_routing_key: str = setting(
+        "", TEXT, high=255, since=11,
+        help="Their routing key there. Empty: each message's own header `raftmq-routing-key`.",
+    )  # fmt: skip
+    priority_turns: int = setting(
+        0, COUNT, high=_KEYS_MAX, since=11,
+        help="One of so many deliveries goes to the oldest ready message, whatever its priority; 0: none.",
+    )  # fmt: skip
+    single_active_worker: bool = setting(
+        False, BOOL, since=11,
+        help="Only one worker gets the messages of a partition; the others wait for their turn.",
+    )  # fmt: skip
 
 
 TOPIC_SETTINGS = Schema(TopicSettings)

@@ -180,6 +180,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Queue.DescribeGroup": (Need(DESCRIBE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
     "Queue.Redrive": _ALTER_QUEUE,
     "Queue.DropParked": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
+    "Queue.Purge": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
     "Queue.SeekGroup": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
     "Queue.ResumeGroup": _ALTER_QUEUE,
     # Without a group the message is taken from all of them. Whoever may write may also take back.

@@ -48,6 +48,15 @@ class QueueChanges(TypedDict, total=False):
     max_depth_age_ms: int
     overflow: OverflowPolicy
     sample_one_in: int
+    depth_counts_leased: bool
+    at_overflow: Literal["drop", "park"]
+    message_ttl_ms: int
+    at_expiry: Literal["drop", "park"]
+    deliveries_max: int
+    dead_letter_exchange: str
+    dead_letter_routing_key: str
+    priority_turns: int
+    single_active_worker: bool
 
 
 @dataclass(frozen=True, slots=True)

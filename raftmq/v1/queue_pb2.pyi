@@ -47,6 +47,30 @@ AT_END_DROP: AtEnd.ValueType  # 2
 """It is gone."""
 Global___AtEnd: _TypeAlias = AtEnd  # noqa: Y015
 
+class _AtLoss:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _AtLossEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AtLoss.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    AT_LOSS_UNSPECIFIED: _AtLoss.ValueType  # 0
+    """AT_LOSS_DROP."""
+    AT_LOSS_DROP: _AtLoss.ValueType  # 1
+    """It is gone."""
+    AT_LOSS_PARK: _AtLoss.ValueType  # 2
+    """It is a dead letter."""
+
+class AtLoss(_AtLoss, metaclass=_AtLossEnumTypeWrapper):
+    """What is done with a message that no worker is to get: it has expired, or the group has too much before it."""
+
+AT_LOSS_UNSPECIFIED: AtLoss.ValueType  # 0
+"""AT_LOSS_DROP."""
+AT_LOSS_DROP: AtLoss.ValueType  # 1
+"""It is gone."""
+AT_LOSS_PARK: AtLoss.ValueType  # 2
+"""It is a dead letter."""
+Global___AtLoss: _TypeAlias = AtLoss  # noqa: Y015
+
 class _QueueOrdering:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -215,6 +239,15 @@ class QueueGroupSettings(_message.Message):
     DEAD_LETTER_TOPIC_FIELD_NUMBER: _builtins.int
     DEAD_LETTER_REMOVE_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
+    DEPTH_COUNTS_LEASED_FIELD_NUMBER: _builtins.int
+    AT_OVERFLOW_FIELD_NUMBER: _builtins.int
+    MESSAGE_TTL_FIELD_NUMBER: _builtins.int
+    AT_EXPIRY_FIELD_NUMBER: _builtins.int
+    DELIVERIES_MAX_FIELD_NUMBER: _builtins.int
+    DEAD_LETTER_EXCHANGE_FIELD_NUMBER: _builtins.int
+    DEAD_LETTER_ROUTING_KEY_FIELD_NUMBER: _builtins.int
+    PRIORITY_TURNS_FIELD_NUMBER: _builtins.int
+    SINGLE_ACTIVE_WORKER_FIELD_NUMBER: _builtins.int
     start: Global___QueueStart.ValueType
     ordering: Global___QueueOrdering.ValueType
     """Cannot be altered."""
@@ -257,6 +290,34 @@ class QueueGroupSettings(_message.Message):
     """A message whose copy is acknowledged is done here, also where it was copied before this was set; else it stays parked
     as well.
     """
+    depth_counts_leased: _builtins.bool
+    """Unset: true. False: `depth` counts only messages that no worker has. Under DROP_OLDEST it then holds exactly: nothing is
+    handed out, and nothing counted, that is beyond it.
+    """
+    at_overflow: Global___AtLoss.ValueType
+    """What becomes of the messages that `depth` takes from the group. Parked, their reason is OVERFLOWED."""
+    at_expiry: Global___AtLoss.ValueType
+    """What becomes of a message that expires. Parked, its reason is EXPIRED; that happens on time, whether or not a worker asks
+    for messages. One that a worker has expires when it comes back.
+    """
+    deliveries_max: _builtins.int
+    """A message that comes back after so many deliveries (released, retried, or its lease ran out) is at its end (`at_end`), with
+    the reason TOO_MANY_DELIVERIES; 0: never. At most 1,000,000.
+    """
+    dead_letter_exchange: _builtins.str
+    """Parked messages are published to this exchange, as they are copied to `dead_letter_topic`; not both. It need not exist yet.
+    What it routes nowhere stays parked, and is tried again (QueueCounts.unrouted). So does a message that has gone round in a
+    circle by expiry or overflow alone, as far as this group is concerned: it is not published a second time.
+    """
+    dead_letter_routing_key: _builtins.str
+    """Their routing key. Empty: each message's own header `raftmq-routing-key`."""
+    priority_turns: _builtins.int
+    """One of so many deliveries goes to the oldest ready message, whatever its priority; 0: none. At most 1,000,000."""
+    single_active_worker: _builtins.bool
+    """Only one worker (ReceiveRequest.worker) gets the messages of a partition: the first to ask. The others wait in the order in
+    which they came. The next takes over when that one leaves (ReceiveRequest.leave), or has had neither a waiting call nor a
+    lease for a while. After a change of the partition's leader, the one that holds leases stays active.
+    """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
         """How long a worker has a message, unless it asks otherwise; unset: 30 s. 100 ms to 12 h."""
@@ -281,6 +342,10 @@ class QueueGroupSettings(_message.Message):
         under each of the three. The last two look among the 100,000 oldest, and have the leader read every record.
         """
 
+    @_builtins.property
+    def message_ttl(self) -> _duration_pb2.Duration:
+        """Every message expires so long after it was appended, or at its own `expires_at_ms` if that is earlier. Unset: only then."""
+
     def __init__(
         self,
         *,
@@ -302,19 +367,32 @@ class QueueGroupSettings(_message.Message):
         dead_letter_topic: _builtins.str = ...,
         dead_letter_remove: _builtins.bool = ...,
         depth: _broker_pb2.DepthLimit | None = ...,
+        depth_counts_leased: _builtins.bool | None = ...,
+        at_overflow: Global___AtLoss.ValueType = ...,
+        message_ttl: _duration_pb2.Duration | None = ...,
+        at_expiry: Global___AtLoss.ValueType = ...,
+        deliveries_max: _builtins.int = ...,
+        dead_letter_exchange: _builtins.str = ...,
+        dead_letter_routing_key: _builtins.str = ...,
+        priority_turns: _builtins.int = ...,
+        single_active_worker: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_pause", b"breaker_pause", "depth", b"depth", "lease", b"lease", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_depth_counts_leased", b"_depth_counts_leased", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_pause", b"breaker_pause", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "lease", b"lease", "message_ttl", b"message_ttl", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "at_end", b"at_end", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_failures", b"breaker_failures", "breaker_pause", b"breaker_pause", "dead_letter_remove", b"dead_letter_remove", "dead_letter_topic", b"dead_letter_topic", "depth", b"depth", "drain_per_s", b"drain_per_s", "expiry_is_no_failure", b"expiry_is_no_failure", "fair_by", b"fair_by", "lease", b"lease", "ordering", b"ordering", "paused", b"paused", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_depth_counts_leased", b"_depth_counts_leased", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "at_end", b"at_end", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_failures", b"breaker_failures", "breaker_pause", b"breaker_pause", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_remove", b"dead_letter_remove", "dead_letter_routing_key", b"dead_letter_routing_key", "dead_letter_topic", b"dead_letter_topic", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "drain_per_s", b"drain_per_s", "expiry_is_no_failure", b"expiry_is_no_failure", "fair_by", b"fair_by", "lease", b"lease", "message_ttl", b"message_ttl", "ordering", b"ordering", "paused", b"paused", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "single_active_worker", b"single_active_worker", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__attempts_max: _TypeAlias = _typing.Literal["attempts_max"]  # noqa: Y015
     _WhichOneofArgType__attempts_max: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max"]  # noqa: Y015
+    _WhichOneofReturnType__depth_counts_leased: _TypeAlias = _typing.Literal["depth_counts_leased"]  # noqa: Y015
+    _WhichOneofArgType__depth_counts_leased: _TypeAlias = _typing.Literal["_depth_counts_leased", b"_depth_counts_leased"]  # noqa: Y015
     _WhichOneofReturnType__processed_keys_max: _TypeAlias = _typing.Literal["processed_keys_max"]  # noqa: Y015
     _WhichOneofArgType__processed_keys_max: _TypeAlias = _typing.Literal["_processed_keys_max", b"_processed_keys_max"]  # noqa: Y015
     _WhichOneofReturnType__redrives_max: _TypeAlias = _typing.Literal["redrives_max"]  # noqa: Y015
     _WhichOneofArgType__redrives_max: _TypeAlias = _typing.Literal["_redrives_max", b"_redrives_max"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__attempts_max) -> _WhichOneofReturnType__attempts_max | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__depth_counts_leased) -> _WhichOneofReturnType__depth_counts_leased | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__processed_keys_max) -> _WhichOneofReturnType__processed_keys_max | None: ...
     @_typing.overload
@@ -367,6 +445,7 @@ class ReceiveRequest(_message.Message):
     NO_FORWARD_FIELD_NUMBER: _builtins.int
     ATTEMPT_ID_FIELD_NUMBER: _builtins.int
     ACKS_FIELD_NUMBER: _builtins.int
+    LEAVE_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
@@ -385,6 +464,10 @@ class ReceiveRequest(_message.Message):
     first one still waits, it is answered with nothing, and this one waits in its place, for as long as its own `max_wait`
     says: so a long poll is ended without a loss. The partition's leader remembers the last 1,024 ids, each for two minutes or
     until the lease is over; under one that it does not know, the call is a new one. Not for the subscription of a Work stream.
+    """
+    leave: _builtins.bool
+    """This `worker` is gone: its calls that wait end with nothing, and it is the active one no more (`single_active_worker`).
+    Nothing is leased; what it has leased stays so. Not for the subscription of a Work stream.
     """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
@@ -415,10 +498,11 @@ class ReceiveRequest(_message.Message):
         no_forward: _builtins.bool = ...,
         attempt_id: _builtins.str = ...,
         acks: _abc.Iterable[_builtins.bytes] | None = ...,
+        leave: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "lease", b"lease", "max_wait", b"max_wait", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "acks", b"acks", "attempt_id", b"attempt_id", "group", b"group", "lease", b"lease", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "max_wait", b"max_wait", "no_forward", b"no_forward", "partition", b"partition", "topic", b"topic", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "acks", b"acks", "attempt_id", b"attempt_id", "group", b"group", "lease", b"lease", "leave", b"leave", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "max_wait", b"max_wait", "no_forward", b"no_forward", "partition", b"partition", "topic", b"topic", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
@@ -477,6 +561,9 @@ class ReceiveResponse(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     WAITED_FIELD_NUMBER: _builtins.int
     ACKED_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    ready: _builtins.int
+    """Messages that are ready in the partition after these were leased, unseen ones included."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -505,10 +592,11 @@ class ReceiveResponse(_message.Message):
         lease: _duration_pb2.Duration | None = ...,
         waited: _duration_pb2.Duration | None = ...,
         acked: Global___AckResponse | None = ...,
+        ready: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "waited", b"waited"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "messages", b"messages", "waited", b"waited"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "messages", b"messages", "ready", b"ready", "waited", b"waited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -714,8 +802,11 @@ class ReleaseRequest(_message.Message):
     TOPIC_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
+    UNDELIVERED_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
+    undelivered: _builtins.bool
+    """Nobody has seen these messages: the delivery does not count, and the next one has the same `attempt`."""
     @_builtins.property
     def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
@@ -724,10 +815,11 @@ class ReleaseRequest(_message.Message):
         topic: _builtins.str = ...,
         group: _builtins.str = ...,
         tokens: _abc.Iterable[_builtins.bytes] | None = ...,
+        undelivered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "tokens", b"tokens", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "tokens", b"tokens", "topic", b"topic", "undelivered", b"undelivered"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1802,6 +1894,58 @@ class DroppedPartition(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DroppedPartition: _TypeAlias = DroppedPartition  # noqa: Y015
+
+@_typing.final
+class PurgeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    group: _builtins.str
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Empty: all."""
+
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        group: _builtins.str = ...,
+        partitions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "partitions", b"partitions", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeRequest: _TypeAlias = PurgeRequest  # noqa: Y015
+
+@_typing.final
+class PurgeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    PURGED_FIELD_NUMBER: _builtins.int
+    purged: _builtins.int
+    """Messages, of all partitions."""
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        purged: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "purged", b"purged"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeResponse: _TypeAlias = PurgeResponse  # noqa: Y015
 
 @_typing.final
 class SeekGroupRequest(_message.Message):

@@ -121,6 +121,11 @@ class QueueStub:
                 request_serializer=raftmq_dot_v1_dot_queue__pb2.DropParkedRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_queue__pb2.DropParkedResponse.FromString,
                 _registered_method=True)
+        self.Purge = channel.unary_unary(
+                '/raftmq.v1.Queue/Purge',
+                request_serializer=raftmq_dot_v1_dot_queue__pb2.PurgeRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_queue__pb2.PurgeResponse.FromString,
+                _registered_method=True)
         self.SeekGroup = channel.unary_unary(
                 '/raftmq.v1.Queue/SeekGroup',
                 request_serializer=raftmq_dot_v1_dot_queue__pb2.SeekGroupRequest.SerializeToString,
@@ -274,6 +279,14 @@ class QueueServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Purge(self, request, context):
+        """All messages that are ready, wait behind their key, are delayed or unseen are done for this group. Those that are leased or
+        parked stay, and so do the records.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def SeekGroup(self, request, context):
         """The group's state begins anew at an offset or a time: leases end, and what is parked is forgotten.
         """
@@ -381,6 +394,11 @@ def add_QueueServicer_to_server(servicer, server):
                     servicer.DropParked,
                     request_deserializer=raftmq_dot_v1_dot_queue__pb2.DropParkedRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_queue__pb2.DropParkedResponse.SerializeToString,
+            ),
+            'Purge': grpc.unary_unary_rpc_method_handler(
+                    servicer.Purge,
+                    request_deserializer=raftmq_dot_v1_dot_queue__pb2.PurgeRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_queue__pb2.PurgeResponse.SerializeToString,
             ),
             'SeekGroup': grpc.unary_unary_rpc_method_handler(
                     servicer.SeekGroup,
@@ -820,6 +838,33 @@ class Queue:
             '/raftmq.v1.Queue/DropParked',
             raftmq_dot_v1_dot_queue__pb2.DropParkedRequest.SerializeToString,
             raftmq_dot_v1_dot_queue__pb2.DropParkedResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Purge(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Queue/Purge',
+            raftmq_dot_v1_dot_queue__pb2.PurgeRequest.SerializeToString,
+            raftmq_dot_v1_dot_queue__pb2.PurgeResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -91,6 +91,10 @@ class QueueStub:
     """
     DropParked: _grpc.UnaryUnaryMultiCallable[_queue_pb2.DropParkedRequest, _queue_pb2.DropParkedResponse]
     """Parked messages are done for this group: nobody works on them any more. The records stay."""
+    Purge: _grpc.UnaryUnaryMultiCallable[_queue_pb2.PurgeRequest, _queue_pb2.PurgeResponse]
+    """All messages that are ready, wait behind their key, are delayed or unseen are done for this group. Those that are leased or
+    parked stay, and so do the records.
+    """
     SeekGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.SeekGroupRequest, _queue_pb2.SeekGroupResponse]
     """The group's state begins anew at an offset or a time: leases end, and what is parked is forgotten."""
     ResumeGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ResumeGroupRequest, _queue_pb2.ResumeGroupResponse]
@@ -167,6 +171,10 @@ class QueueAsyncStub(QueueStub):
     """
     DropParked: _aio.UnaryUnaryMultiCallable[_queue_pb2.DropParkedRequest, _queue_pb2.DropParkedResponse]  # type: ignore[assignment]
     """Parked messages are done for this group: nobody works on them any more. The records stay."""
+    Purge: _aio.UnaryUnaryMultiCallable[_queue_pb2.PurgeRequest, _queue_pb2.PurgeResponse]  # type: ignore[assignment]
+    """All messages that are ready, wait behind their key, are delayed or unseen are done for this group. Those that are leased or
+    parked stay, and so do the records.
+    """
     SeekGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.SeekGroupRequest, _queue_pb2.SeekGroupResponse]  # type: ignore[assignment]
     """The group's state begins anew at an offset or a time: leases end, and what is parked is forgotten."""
     ResumeGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.ResumeGroupRequest, _queue_pb2.ResumeGroupResponse]  # type: ignore[assignment]
@@ -330,6 +338,16 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.DropParkedResponse, _abc.Awaitable[_queue_pb2.DropParkedResponse]]:
         """Parked messages are done for this group: nobody works on them any more. The records stay."""
+
+    @_abc_1.abstractmethod
+    def Purge(
+        self,
+        request: _queue_pb2.PurgeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_queue_pb2.PurgeResponse, _abc.Awaitable[_queue_pb2.PurgeResponse]]:
+        """All messages that are ready, wait behind their key, are delayed or unseen are done for this group. Those that are leased or
+        parked stay, and so do the records.
+        """
 
     @_abc_1.abstractmethod
     def SeekGroup(

@@ -28,7 +28,7 @@ from raftmq.broker.fields import (
 from raftmq.broker.methods import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.broker.queues.groups import QueueGroupMethods
 from raftmq.broker.view import MetadataView
-from raftmq.errors import InvalidArgument, Outcome, RaftmqError, UnknownQueueGroup
+from raftmq.errors import InvalidArgument, Outcome, RaftmqError, Unimplemented, UnknownQueueGroup
 from raftmq.ids import Offset, QueueId
 from raftmq.metadata.features import PARKINGS_NAMED
 from raftmq.metadata.image import PartitionRecord
@@ -70,6 +70,7 @@ class QueueAdminMethods:
             "Queue.Peek": MethodHandler(self.peek, reads=True, target=self._peek_target),
             "Queue.Redrive": MethodHandler(self.redrive, reads=False, target=self._redrive_target),
             "Queue.DropParked": MethodHandler(self.drop_parked, reads=False, target=self._drop_target),
+            "Queue.Purge": MethodHandler(self.purge, reads=False, target=self._purge_target),
             "Queue.SeekGroup": MethodHandler(self.seek, reads=False, target=self._seek_target),
             "Queue.ResumeGroup": MethodHandler(self.resume, reads=False, target=self._resume_target),
             "Queue.CancelScheduled": MethodHandler(self.cancel, reads=False, target=self._cancel_target),
@@ -216,6 +217,20 @@ class QueueAdminMethods:
         response = queue_pb2.DropParkedResponse(header=self._view.header(partition.group))
         response.partitions.add(partition=partition.partition, matched=matched, dropped=dropped)
         return response
+
+    # -- purge -------------------------------------------------------------------------------------------------------
+
+    def _purge_target(self, request: queue_pb2.PurgeRequest) -> Responders:
+        wanted = self._view.partitions(self._view.topic(request.topic), request.partitions)
+        self._known_group(request)
+        return _split(request, wanted, REDRIVE_LIMIT_MS, self._merge_purged)
+
+    async def purge(self, _request: queue_pb2.PurgeRequest, _context: CallContext) -> queue_pb2.PurgeResponse:
+        raise Unimplemented("this node cannot purge queues")
+
+    def _merge_purged(self, answers: Answers[SubRequest, queue_pb2.PurgeResponse]) -> Message:
+        purged = sum(response.purged for response in complete(answers))
+        return queue_pb2.PurgeResponse(header=self._view.header(), purged=purged)
 
     # -- seek --------------------------------------------------------------------------------------------------------
 

@@ -12,7 +12,7 @@ compressed, then loses some of the headers that describe it, and in the end its 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import structlog
 
@@ -22,6 +22,7 @@ from raftmq.broker.dispatcher import CallDispatcher
 from raftmq.broker.produce import PRODUCE
 from raftmq.broker.view import MetadataView
 from raftmq.errors import DataLoss, RaftmqError
+from raftmq.frozen import frozen
 from raftmq.ids import Offset
 from raftmq.metadata.features import PARKINGS_NAMED
 from raftmq.metadata.image import PartitionRecord, TopicRecord
@@ -59,6 +60,30 @@ ORIGIN_HEADERS = 4
 _log = structlog.get_logger(__name__)
 
 
+@frozen
+class DeadLetter:
+    """A parked message on its way."""
+
+    record: types_pb2.Record
+    """As it was appended."""
+    reason: str
+    """The word given to Park, or EXPIRED, OVERFLOWED, TOO_MANY_DELIVERIES, TOO_MANY_FAILURES, LEASE_EXPIRED."""
+    message_id: str
+    """The same whenever this parking is sent, by whichever leader. A message that is parked again gets another."""
+    partition: int = 0
+    offset: int = 0
+    error: str = ""
+    attempts: int = 0
+    failures: int = 0
+    parked_ms: int = 0
+    """When it was parked, in milliseconds since the Unix epoch."""
+
+
+Carrier = Callable[[Sequence[DeadLetter]], Awaitable[Sequence[bool]]]
+"""Sends copies of messages of one partition, in their order, and tells of each whether it is safe. One that is not is
+offered again later. May raise RaftmqError: then none is."""
+
+
 class DeadLetters:
     def __init__(self, view: MetadataView, calls: CallDispatcher) -> None:
         self._view = view
@@ -68,6 +93,8 @@ class DeadLetters:
         self._busy: set[int] = set()
         """Groups whose messages are being copied."""
         self._logged_at: dict[int, float] = {}
+        self.carrier: Callable[[TopicRecord, QueueGroupRecord], Carrier | None] | None = None
+        """Asked for each group with a ``dead_letter_exchange``: who sends its copies, instead of this node's way."""
         self.interval_s = INTERVAL_S
         """Between two runs."""
         self.limit_ms = LIMIT_MS
