@@ -53,6 +53,7 @@ NEW_CLUSTER = 1
 OFFSETS_EXPIRE = 2  # coordinators may let groups without members expire
 PARKINGS_NAMED = 3  # leaders may propose commands of version 3 (``partition.commands.PARKINGS_VERSION``)
 DRAIN_SHARED = 4  # and of version 4; before, each partition's share of a drain rate is rounded up
+SWEEPS = 11  # leaders may propose commands of version 8: purges of queues, and releases that count as no delivery
 QUEUE_RULES = 6  # and of version 6; before, partitions apply older rules
 USERS = 7  # users may sign in with a password, and have rules
 KAFKA = 7  # leaders may append batches of ``CODEC_KAFKA``, and keep members of groups that speak Kafka's protocol

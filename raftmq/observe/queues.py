@@ -11,7 +11,8 @@ from raftmq.observe import metrics
 from raftmq.observe.lasting import Outcomes, Place
 from raftmq.observe.metrics import Readings
 from raftmq.partition.machine import PartitionMachine
-from raftmq.partition.queues.group import GroupCounts, QueueCounter, QueueGroup, check_numbers
+from raftmq.partition.queues.checks import check_numbers
+from raftmq.partition.queues.group import GroupCounts, QueueCounter, QueueGroup
 from raftmq.replica.queues.queue_leader import log_tick_now
 from raftmq.replica.replica import Replica
 

@@ -18,6 +18,8 @@ from raftmq.partition.queues.commands import (
     QueueOp,
     Reserve,
     Routed,
+    Settle,
+    Sweep,
     command_from_proto,
     command_to_proto,
 )
@@ -40,7 +42,10 @@ RESERVE_VERSION = 7
 """The same, where messages are acknowledged in transactions, or offsets have none because of transactions."""
 FOLD_VERSION = 7
 """Of a fold. Leaders may propose it from cluster version ``metadata.features.COMPACTION`` on."""
-NEWEST_VERSION = FOLD_VERSION
+SWEEP_VERSION = 8
+"""Of what is asked of queue groups, where records are swept or released undelivered, or a group gets settings that came
+with that. From cluster version ``metadata.features.SWEEPS`` on."""
+NEWEST_VERSION = SWEEP_VERSION
 
 
 @frozen
@@ -102,6 +107,10 @@ def version_of(command: PartitionCommand) -> int:
 
 def _version_of_op(op: QueueOp) -> int:
     match op:
+        case Sweep() | Settle(undelivered=True):
+            return SWEEP_VERSION
+        case Configure(settings=settings) if settings.needs_sweeps:
+            return SWEEP_VERSION
         case Routed(parked_ticks=ticks) if ticks:
             return PARKINGS_VERSION
         case Configure(settings=settings) if settings.rules:

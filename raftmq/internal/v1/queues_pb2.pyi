@@ -59,6 +59,7 @@ class QueueOp(_message.Message):
     ROUTED_FIELD_NUMBER: _builtins.int
     DROP_FIELD_NUMBER: _builtins.int
     RESERVE_FIELD_NUMBER: _builtins.int
+    SWEEP_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """Number of the queue group; 0 where the op is not about one."""
     @_builtins.property
@@ -89,6 +90,8 @@ class QueueOp(_message.Message):
     def drop(self) -> Global___QueueDrop: ...
     @_builtins.property
     def reserve(self) -> Global___QueueReserve: ...
+    @_builtins.property
+    def sweep(self) -> Global___QueueSweep: ...
     def __init__(
         self,
         *,
@@ -107,12 +110,13 @@ class QueueOp(_message.Message):
         routed: Global___QueueRouted | None = ...,
         drop: Global___QueueDrop | None = ...,
         reserve: Global___QueueReserve | None = ...,
+        sweep: Global___QueueSweep | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "routed", b"routed", "seek", b"seek", "settle", b"settle"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "routed", b"routed", "seek", b"seek", "settle", b"settle", "sweep", b"sweep"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "group", b"group", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "routed", b"routed", "seek", b"seek", "settle", b"settle"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "group", b"group", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "routed", b"routed", "seek", b"seek", "settle", b"settle", "sweep", b"sweep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["configure", "remove", "introduce", "grant", "settle", "extend", "seek", "resume", "redrive", "cancel", "hold", "routed", "drop", "reserve"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["configure", "remove", "introduce", "grant", "settle", "extend", "seek", "resume", "redrive", "cancel", "hold", "routed", "drop", "reserve", "sweep"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -203,6 +207,10 @@ class QueueSettings(_message.Message):
     REDRIVES_MAX_FIELD_NUMBER: _builtins.int
     DRAIN_PARTS_FIELD_NUMBER: _builtins.int
     RULES_FIELD_NUMBER: _builtins.int
+    PARKS_EXPIRED_FIELD_NUMBER: _builtins.int
+    PARKS_OVERFLOWED_FIELD_NUMBER: _builtins.int
+    DELIVERIES_MAX_FIELD_NUMBER: _builtins.int
+    PRIORITY_TURNS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """Grows with every change."""
     ordering: _builtins.int
@@ -230,6 +238,13 @@ class QueueSettings(_message.Message):
     """How many partitions share drain_per_s evenly; 0: it is all of this one. Since cluster version 4."""
     rules: _builtins.int
     """Cluster version that brought the rules by which the partition decides; 0: those of before 6."""
+    parks_expired: _builtins.bool
+    """The rest from command version 8 on. Records that expire, or are too many, are parked instead of closed."""
+    parks_overflowed: _builtins.bool
+    deliveries_max: _builtins.int
+    """Deliveries after which a record that comes back is at its end; 0: it never is."""
+    priority_turns: _builtins.int
+    """One of so many deliveries is of the oldest ready record; 0: none."""
     def __init__(
         self,
         *,
@@ -252,10 +267,14 @@ class QueueSettings(_message.Message):
         redrives_max: _builtins.int = ...,
         drain_parts: _builtins.int = ...,
         rules: _builtins.int = ...,
+        parks_expired: _builtins.bool = ...,
+        parks_overflowed: _builtins.bool = ...,
+        deliveries_max: _builtins.int = ...,
+        priority_turns: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_end", b"at_end", "attempts_max", b"attempts_max", "backoff_factor_percent", b"backoff_factor_percent", "backoff_first_ms", b"backoff_first_ms", "backoff_jitter_percent", b"backoff_jitter_percent", "backoff_max_ms", b"backoff_max_ms", "breaker_failures", b"breaker_failures", "breaker_pause_ms", b"breaker_pause_ms", "drain_parts", b"drain_parts", "drain_per_s", b"drain_per_s", "expiry_is_no_failure", b"expiry_is_no_failure", "is_fair", b"is_fair", "lease_ms", b"lease_ms", "ordering", b"ordering", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "rules", b"rules", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_end", b"at_end", "attempts_max", b"attempts_max", "backoff_factor_percent", b"backoff_factor_percent", "backoff_first_ms", b"backoff_first_ms", "backoff_jitter_percent", b"backoff_jitter_percent", "backoff_max_ms", b"backoff_max_ms", "breaker_failures", b"breaker_failures", "breaker_pause_ms", b"breaker_pause_ms", "deliveries_max", b"deliveries_max", "drain_parts", b"drain_parts", "drain_per_s", b"drain_per_s", "expiry_is_no_failure", b"expiry_is_no_failure", "is_fair", b"is_fair", "lease_ms", b"lease_ms", "ordering", b"ordering", "parks_expired", b"parks_expired", "parks_overflowed", b"parks_overflowed", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "rules", b"rules", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -416,6 +435,7 @@ class QueueSettle(_message.Message):
     REASON_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     PROCESSED_KEYS_FIELD_NUMBER: _builtins.int
+    UNDELIVERED_FIELD_NUMBER: _builtins.int
     lease: _builtins.int
     secret: _builtins.bytes
     verdict: _builtins.int
@@ -423,6 +443,8 @@ class QueueSettle(_message.Message):
     """Of a retry; unset: the group's backoff."""
     reason: _builtins.str
     error: _builtins.str
+    undelivered: _builtins.bool
+    """Of a release: it counts as no delivery. From command version 8 on."""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -440,10 +462,11 @@ class QueueSettle(_message.Message):
         reason: _builtins.str = ...,
         error: _builtins.str = ...,
         processed_keys: _abc.Iterable[_builtins.bytes] | None = ...,
+        undelivered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms", "error", b"error", "lease", b"lease", "offsets", b"offsets", "processed_keys", b"processed_keys", "reason", b"reason", "secret", b"secret", "verdict", b"verdict"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms", "delay_ms", b"delay_ms", "error", b"error", "lease", b"lease", "offsets", b"offsets", "processed_keys", b"processed_keys", "reason", b"reason", "secret", b"secret", "undelivered", b"undelivered", "verdict", b"verdict"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delay_ms: _TypeAlias = _typing.Literal["delay_ms"]  # noqa: Y015
     _WhichOneofArgType__delay_ms: _TypeAlias = _typing.Literal["_delay_ms", b"_delay_ms"]  # noqa: Y015
@@ -609,6 +632,35 @@ class QueueDrop(_message.Message):
 Global___QueueDrop: _TypeAlias = QueueDrop  # noqa: Y015
 
 @_typing.final
+class QueueSweep(_message.Message):
+    """From command version 8 on. Records before an offset that no worker has are taken from the group."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CAUSE_FIELD_NUMBER: _builtins.int
+    BELOW_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    cause: _builtins.int
+    """Numbers of raftmq.partition.queues.commands.Cause."""
+    below: _builtins.int
+    keep: _builtins.int
+    """Of an overflow: so many stay, the newest."""
+    def __init__(
+        self,
+        *,
+        cause: _builtins.int = ...,
+        below: _builtins.int = ...,
+        keep: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["below", b"below", "cause", b"cause", "keep", b"keep"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueSweep: _TypeAlias = QueueSweep  # noqa: Y015
+
+@_typing.final
 class QueueHold(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -649,6 +701,7 @@ class QueueGroupRow(_message.Message):
     BREAKER_UNTIL_FIELD_NUMBER: _builtins.int
     PROCESSED_TOTAL_FIELD_NUMBER: _builtins.int
     LATE_FIELD_NUMBER: _builtins.int
+    EXPIRED_BELOW_FIELD_NUMBER: _builtins.int
     start: _builtins.int
     frontier: _builtins.int
     closed: _builtins.int
@@ -660,6 +713,8 @@ class QueueGroupRow(_message.Message):
     breaker_until: _builtins.int
     processed_total: _builtins.int
     """Keys ever remembered as processed."""
+    expired_below: _builtins.int
+    """Records before this offset are older than the group allows."""
     @_builtins.property
     def settings(self) -> Global___QueueSettings: ...
     @_builtins.property
@@ -688,10 +743,11 @@ class QueueGroupRow(_message.Message):
         breaker_until: _builtins.int = ...,
         processed_total: _builtins.int = ...,
         late: _abc.Iterable[Global___QueueMoment] | None = ...,
+        expired_below: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["breaker_failures", b"breaker_failures", "breaker_until", b"breaker_until", "closed", b"closed", "counters", b"counters", "drain_tick", b"drain_tick", "drain_tokens", b"drain_tokens", "frontier", b"frontier", "lane_cursor", b"lane_cursor", "late", b"late", "next_lease", b"next_lease", "processed_total", b"processed_total", "settings", b"settings", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["breaker_failures", b"breaker_failures", "breaker_until", b"breaker_until", "closed", b"closed", "counters", b"counters", "drain_tick", b"drain_tick", "drain_tokens", b"drain_tokens", "expired_below", b"expired_below", "frontier", b"frontier", "lane_cursor", b"lane_cursor", "late", b"late", "next_lease", b"next_lease", "processed_total", b"processed_total", "settings", b"settings", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

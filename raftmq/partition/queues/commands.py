@@ -127,6 +127,8 @@ class Settle:
     error: str = ""
     processed_keys: Sequence[bytes] = ()
     """Of an ACK: empty, or one for each offset (empty: none)."""
+    undelivered: bool = False
+    """Of a RELEASE: nobody has seen the records, so that it counts as no delivery."""
 
 
 @frozen
@@ -213,6 +215,28 @@ class Drop:
     offsets: Sequence[int] = ()
 
 
+class Cause(IntEnum):
+    """Why records are swept. The numbers are in the log."""
+
+    EXPIRED = 1
+    """They are older than the group allows. Leased ones expire when they come back; redriven ones never do."""
+    OVERFLOWED = 2
+    """Of the ready and waiting ones, all but the newest ``keep`` are too many."""
+    PURGED = 3
+
+
+@frozen
+class Sweep:
+    """Records before `below` that are neither leased nor parked become final, or are parked if the group's settings say
+    so for this cause; a limited number at a time. Unseen ones go as well, if they are expired or purged, and not to be
+    parked. Answer: Swept."""
+
+    group: QueueId
+    cause: Cause
+    below: Offset
+    keep: int = 0
+
+
 @frozen
 class Hold:
     """Keep a record beside the log while it is open in any group, so that the log can be trimmed.
@@ -239,6 +263,7 @@ QueueOp = (
     | Routed
     | Cancel
     | Drop
+    | Sweep
     | Hold
 )
 
@@ -324,7 +349,7 @@ class Status(IntEnum):
     LEASE_EXPIRED = 3
     """The lease has ended, is unknown, or has settled it otherwise before. Nothing was done."""
     PARKED = 4
-    """It was to be retried, but has failed too often."""
+    """It was to come back, but has failed, or was delivered, too often."""
     DROPPED = 5
     """The same, in a group that drops such records."""
     ALREADY_PROCESSED = 6
@@ -361,7 +386,14 @@ class Overflowed:
     records: int
 
 
-QueueAnswer = Done | Refused | Granted | Settled | Extended | Sought | Redriven | Overflowed
+@frozen
+class Swept:
+    records: int
+    is_done: bool
+    """Otherwise the same op once more takes further ones."""
+
+
+QueueAnswer = Done | Refused | Granted | Settled | Extended | Sought | Redriven | Overflowed | Swept
 DONE = Done()
 
 
@@ -430,6 +462,8 @@ def _op_to_proto(op: QueueOp) -> queues_pb2.QueueOp:
             return make(group=group, cancel=queues_pb2.QueueCancel(offset=offset))
         case Drop(group, below, offsets):
             return make(group=group, drop=queues_pb2.QueueDrop(below=below, offsets=offsets))
+        case Sweep(group, cause, below, keep):
+            return make(group=group, sweep=queues_pb2.QueueSweep(cause=cause, below=below, keep=keep))
         case Hold(offset, record):
             return make(hold=queues_pb2.QueueHold(offset=offset, record=record))
 
@@ -463,6 +497,7 @@ def _settle_to_proto(op: Settle) -> queues_pb2.QueueSettle:
         reason=op.reason,
         error=op.error,
         processed_keys=op.processed_keys,
+        undelivered=op.undelivered,
     )
 
 
@@ -512,10 +547,11 @@ def _settle(group: QueueId, message: queues_pb2.QueueSettle) -> QueueOp:
     _require(max(map(len, keys), default=0) <= PROCESSED_KEY_BYTES_MAX, "a processed key that is too long")
     _require(len(message.reason.encode()) <= REASON_BYTES_MAX, "a reason that is too long")
     _require(len(message.error.encode()) <= ERROR_BYTES_MAX, "an error that is too long")
+    _require(not message.undelivered or message.verdict == SettleKind.RELEASE, "undelivered, and not released")
     delay = message.delay_ms if message.HasField("delay_ms") else None
     return Settle(
         group, LeaseId(message.lease), message.secret, SettleKind(message.verdict), offsets, delay, message.reason,
-        message.error, keys,
+        message.error, keys, message.undelivered,
     )  # fmt: skip
 
 
@@ -549,5 +585,6 @@ _READERS: dict[str, Callable[[QueueId, Any], QueueOp]] = {
     "routed": _routed,
     "cancel": lambda group, message: Cancel(group, Offset(message.offset)),
     "drop": lambda group, message: Drop(group, Offset(message.below), tuple(message.offsets)),
+    "sweep": lambda group, message: Sweep(group, Cause(message.cause), Offset(message.below), message.keep),
     "hold": lambda _, message: Hold(Offset(message.offset), message.record),
 }

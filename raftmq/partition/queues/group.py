@@ -15,6 +15,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from enum import Enum, IntEnum
+from heapq import merge
+from itertools import takewhile
 from typing import NamedTuple
 
 from raftmq.frozen import frozen
@@ -41,7 +43,7 @@ class QueueCounter(IntEnum):
     DROPPED = 7
     """After too many failures, in a group that drops such records."""
     EXPIRED = 8
-    """Not leased before their time of expiry."""
+    """Not leased before their time of expiry: closed, or parked under this name."""
     CANCELLED = 9
     SKIPPED = 10
     """Trimmed from the log before they were leased."""
@@ -49,9 +51,11 @@ class QueueCounter(IntEnum):
     ROUTED = 12
     """Copied to the dead-letter topic."""
     OVERFLOWED = 13
-    """Dropped because the group was deeper than its limit. Since cluster version 5."""
+    """Closed, or parked under this name, because the group was deeper than its limit. Since cluster version 5."""
     HIDDEN = 14
     """Offsets since the group's start at which there is no message. Since cluster version 10."""
+    PURGED = 15
+    """Since cluster version 11."""
 
 
 class RecordState(Enum):
@@ -66,14 +70,14 @@ class RecordState(Enum):
     PARKED = "parked"
     """Not delivered any more, until it is redriven."""
     CLOSED = "closed"
-    """Final: acknowledged, dropped, expired, cancelled or skipped."""
+    """Final: acknowledged, dropped, expired, cancelled, purged or skipped."""
 
 
 OPEN_STATES = tuple(state for state in RecordState if state is not RecordState.CLOSED)
 TRANSITIONS: Mapping[RecordState, Sequence[RecordState]] = {
-    RecordState.READY: (RecordState.LEASED, RecordState.WAITING, RecordState.CLOSED),
-    RecordState.WAITING: (RecordState.READY, RecordState.DELAYED, RecordState.CLOSED),
-    RecordState.DELAYED: (RecordState.READY, RecordState.WAITING, RecordState.CLOSED),
+    RecordState.READY: (RecordState.LEASED, RecordState.WAITING, RecordState.PARKED, RecordState.CLOSED),
+    RecordState.WAITING: (RecordState.READY, RecordState.DELAYED, RecordState.PARKED, RecordState.CLOSED),
+    RecordState.DELAYED: (RecordState.READY, RecordState.WAITING, RecordState.PARKED, RecordState.CLOSED),
     RecordState.LEASED: (*OPEN_STATES, RecordState.CLOSED),
     RecordState.PARKED: (RecordState.READY, RecordState.WAITING, RecordState.CLOSED),
     RecordState.CLOSED: (),
@@ -100,6 +104,9 @@ class QueueGroup:
         """The next offset to be enqueued: the group knows all records before it."""
         self.closed = 0
         """Offsets in [start, frontier) that are final."""
+        self.expired_below = 0
+        """Records before this offset are older than the group allows. The log's times never go back, so one number says
+        it of any number of records; the leader, which can read those times, raises it."""
         self.next_lease = LeaseId(1)
         self.counters = [0] * len(QueueCounter)
         self.drain = TokenBucket()
@@ -174,6 +181,17 @@ class QueueGroup:
     def is_idle(self, offset: int) -> bool:
         """Ready, waiting or delayed."""
         return offset in self.dispatch.ready or offset in self.waiting or offset in self.delayed
+
+    def idle(self, first: int, below: int, *, delayed: bool = True) -> Iterator[int]:
+        """Ready, waiting and (`delayed`) delayed records in [first, below), ascending."""
+        places = (self.dispatch.ready, self.waiting, *([self.delayed] if delayed else ()))
+        return takewhile(below.__gt__, merge(*(place.offsets(first) for place in places if place)))
+
+    def parks(self, how: QueueCounter) -> bool:
+        """Whether idle records that are taken from the group in this way are parked, and not closed."""
+        if how is QueueCounter.EXPIRED:
+            return self.settings.parks_expired
+        return how is QueueCounter.OVERFLOWED and self.settings.parks_overflowed
 
     def set_aside(self) -> Iterator[int]:
         """Records that are leased, delayed or parked, and not held, ascending. They are found as the open ones in no
@@ -284,17 +302,30 @@ class QueueGroup:
             self._promote(key, now)
 
     def close_idle(self, offset: int, how: QueueCounter, now: Now) -> bool:
-        """Close a record if it is idle. Returns whether it was."""
+        """As ``lose``, if the record is idle. Returns whether it was."""
         if not self._withdraw(offset):
             return False
-        self.close(offset, how, now)
+        self.lose(offset, how, now)
         return True
 
+    def lose(self, offset: int, how: QueueCounter, now: Now) -> None:
+        """No worker is to get a record that is in no state any more: close it, or park it where the group ``parks``."""
+        if self.parks(how):
+            self.counters[how] += 1
+            self.park(offset, how.name, "", now)
+        else:
+            self.close(offset, how, now)
+
     def close_all_idle(self, offsets: Sequence[int], how: QueueCounter, now: Now) -> None:
-        """Close records that are idle, ascending; there may be very many."""
+        """As ``lose``, for records that are idle, ascending; there may be very many."""
         self.dispatch.discard_sorted(offsets, self.records)
         for place in (self.waiting, self.delayed):
-            place.discard_sorted(offsets)
+            if place:
+                place.discard_sorted(offsets)
+        if self.parks(how):
+            for offset in offsets:
+                self.lose(offset, how, now)
+            return
         keys = dict.fromkeys(
             [key for offset in offsets if (key := self._leave_key_queue(offset))] if self.is_ordered else ()
         )
@@ -391,14 +422,13 @@ class QueueGroup:
 
     def _place_idle(self, offset: int, key: int, now: Now) -> None:
         expires = self.records.expires[offset]
-        if expires and expires <= now.wall_ms:
-            self._close(offset, QueueCounter.EXPIRED, key)
+        if 0 < expires <= now.wall_ms or (offset < self.expired_below and not self.records.redrives[offset]):
+            self.lose(offset, QueueCounter.EXPIRED, now)
         elif key:
             self.waiting.add(offset)
+            self._promote(key, now)
         else:
             self._offer(offset, now)
-        if key:
-            self._promote(key, now)
 
     def _promote(self, key: int, now: Now) -> None:
         """Let the first record of a key become ready or delayed, if none of the key is leased."""
@@ -455,7 +485,7 @@ def _first(one: int | None, other: int | None) -> int | None:
     return min(one, other)
 
 
-# -- counts and checks -------------------------------------------------------------------------------------------------
+# -- counts ------------------------------------------------------------------------------------------------------------
 
 
 @frozen
@@ -499,48 +529,3 @@ class GroupCounts:
             len(group.leases),
             {counter: group.counters[counter] for counter in QueueCounter},
         )
-
-
-def check_group(group: QueueGroup, now: Now) -> None:
-    """Every record is in exactly one state, all numbers add up, and the index is what follows from the stored state.
-    Raises AssertionError. It looks at every open record: for tests and simulation."""
-    _check_states(group)
-    check_numbers(group)
-    _check_index(group, now)
-
-
-def check_numbers(group: QueueGroup) -> None:
-    """The cheap part of ``check_group``. Raises AssertionError."""
-    counted = GroupCounts.of(group)
-    opened = counted.ready + counted.waiting + counted.leased + counted.delayed + counted.parked
-    assert opened == len(group.open), f"{opened} records are in an open state, {len(group.open)} are open"
-    assert counted.closed + opened == counted.frontier - counted.start, f"the numbers do not add up: {counted}"
-
-
-def _check_states(group: QueueGroup) -> None:
-    states: dict[int, RecordState] = {}
-    for state in OPEN_STATES:
-        for offset in group.offsets_in(state):
-            assert offset not in states, f"offset {offset} is {state.value} and {states[offset].value}"
-            states[offset] = state
-    for offset in group.open:
-        assert group.start <= offset < group.frontier, f"offset {offset} was never enqueued"
-        assert states.pop(offset, None), f"offset {offset} is open and in no state"
-    assert all(offset in group.parked.offsets for offset in group.parked.routed), "routed, and not parked"
-    assert not states, f"closed records have a state: {sorted(states)[:5]}"
-
-
-def _check_index(group: QueueGroup, now: Now) -> None:
-    """Compare the index with what ``reindex`` finds."""
-    before: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
-    kept = (group.dispatch, group.waiting, group.delayed, group.keys, group.due_ticks, group.due_walls, group.expiries)
-    times = (group.next_tick(), group.next_wall())
-    group.reindex(now)
-    after: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
-    times_after = (group.next_tick(), group.next_wall())
-    (
-        group.dispatch, group.waiting, group.delayed, group.keys, group.due_ticks, group.due_walls, group.expiries,
-    ) = kept  # fmt: skip
-    for name, was, found in zip(("ready", "waiting", "delayed"), before, after, strict=True):
-        assert was == found, f"{name} is {list(was)[:9]}, what is stored says {list(found)[:9]}"
-    assert times == times_after, f"the next change is at {times}, what is stored says {times_after}"

@@ -126,6 +126,8 @@ class Leases:
         self._settled_count = 0
         self.outstanding = 0
         """Records that are leased."""
+        self.holders = Counter[str]()
+        """How many leases with such records each worker has; none has 0."""
         self._reserved: dict[ProducerId, dict[LeaseId, Lease]] = {}
         """Leases that end with a producer's transaction."""
         self.reserved_records = Counter[ProducerId]()
@@ -153,6 +155,8 @@ class Leases:
             self._push(lease_id, lease)
         if lease.outstanding == 0:
             self._note_settled(lease_id)
+        else:
+            self.holders[lease.worker] += 1
         self.changed.add(lease_id)
 
     def settle(self, lease_id: LeaseId, lease: Lease, mask: int, kind: int) -> None:
@@ -161,6 +165,7 @@ class Leases:
         self.outstanding -= mask.bit_count()
         self.changed.add(lease_id)
         if lease.outstanding == 0:
+            self._let_go(lease)
             self._note_settled(lease_id)
 
     def extend(self, lease_id: LeaseId, lease: Lease, deadline: int) -> None:
@@ -223,13 +228,21 @@ class Leases:
     def _forget(self, lease_id: LeaseId, lease: Lease) -> None:
         del self._leases[lease_id]
         self.outstanding -= lease.outstanding.bit_count()
-        self._settled_count -= lease.outstanding == 0
+        if lease.outstanding:
+            self._let_go(lease)
+        else:
+            self._settled_count -= 1
         self.changed.add(lease_id)
         if len(self._ends) > 2 * len(self._leases) + SETTLED_MAX:
             self._ends = sorted(end for end in self._ends if self._is_true(end))
             self._due = sorted(end for end in self._due if self._is_true(end))
         if len(self._workers) > 2 * len(self._leases) + SETTLED_MAX:
             self._workers = {lease.worker: lease.worker for lease in self._leases.values()}
+
+    def _let_go(self, lease: Lease) -> None:
+        self.holders[lease.worker] -= 1
+        if not self.holders[lease.worker]:
+            del self.holders[lease.worker]
 
     def _is_true(self, end: tuple[int, LeaseId]) -> bool:
         lease = self._leases.get(end[1])

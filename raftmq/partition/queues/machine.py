@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 from raftmq.ids import LeaseId, Offset, ProducerId, QueueId
 from raftmq.partition.queues import commands, ops, rows
+from raftmq.partition.queues.checks import check_group, check_numbers
 from raftmq.partition.queues.commands import DONE, QueueAnswer, QueueCommand, QueueOp, Refusal, Refused, Settle
-from raftmq.partition.queues.group import GroupCounts, Now, QueueCounter, QueueGroup, check_group, check_numbers
+from raftmq.partition.queues.group import GroupCounts, Now, QueueCounter, QueueGroup
 from raftmq.partition.queues.leases import Breaker
 from raftmq.partition.queues.records import Held
 from raftmq.partition.queues.settings import QueueRetention
@@ -302,6 +303,8 @@ class Queues:
                 return self._seek(op, group, bounds)
             case commands.Drop():
                 return ops.drop(group, op, now)
+            case commands.Sweep():
+                return ops.sweep(group, op, bounds.committed, now)
             case commands.Resume():
                 group.breaker = Breaker()
                 return DONE

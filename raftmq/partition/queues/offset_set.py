@@ -55,6 +55,11 @@ class OffsetSet:
         for begin, after in self.runs(first):
             yield from range(max(begin, first), after)
 
+    def count_from(self, first: int) -> int:
+        """How many offsets are `first` or higher."""
+        numbers = self._order[bisect_left(self._order, first >> SHIFT) :]
+        return sum((self._pages[number] >> max(0, first - (number << SHIFT))).bit_count() for number in numbers)
+
     def lowest(self) -> int | None:
         if not self._order:
             return None

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
-from itertools import zip_longest
+from itertools import islice, zip_longest
 
 from raftmq.ids import LeaseId, Offset, ProducerId
 from raftmq.partition.queues import commands
-from raftmq.partition.queues.commands import DONE, Done, Refusal, Refused, SettleKind, Status
+from raftmq.partition.queues.commands import DONE, Cause, Done, Refusal, Refused, SettleKind, Status
 from raftmq.partition.queues.group import Now, QueueCounter, QueueGroup
 from raftmq.partition.queues.leases import RESERVED, Lease
 from raftmq.partition.queues.settings import AtEnd
@@ -17,6 +17,12 @@ LEASE_EXPIRED = "LEASE_EXPIRED"
 """Why a record is parked whose last lease ran out."""
 TOO_MANY_FAILURES = "TOO_MANY_FAILURES"
 """The same, where a worker gave no reason."""
+TOO_MANY_DELIVERIES = "TOO_MANY_DELIVERIES"
+"""Why a record is parked that came back after its last delivery."""
+UNWORKED = frozenset({QueueCounter.EXPIRED.name, QueueCounter.OVERFLOWED.name})
+"""Why records are parked that no worker gave up on."""
+SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 5_000
+"""Known records that one sweep closes, or parks. Never change them: all replicas must stop at the same record."""
 _EMPTY = commands.Granted(LeaseId(0), 0, (), {})
 
 
@@ -66,7 +72,7 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     count = min(op.max, group.grantable(now.log_tick))
     if count == 0:
         return _EMPTY
-    offsets = group.dispatch.take(count)
+    offsets = _take(group, count)
     if group.expiries.late is not None:
         offsets = _in_time(group, offsets, now)
         if not offsets:
@@ -88,12 +94,28 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     return commands.Granted(lease_id, deadline, offsets.tolist(), again)
 
 
+def _take(group: QueueGroup, count: int) -> array[int]:
+    """The next `count` records, which are ready. Whose turn it is follows from the number of deliveries so far."""
+    dispatch, records, turns = group.dispatch, group.records, group.settings.priority_turns
+    if not turns or not dispatch.has_lanes:
+        return dispatch.take(count)
+    taken = dispatch.take(min(count, -(group.counters[QueueCounter.DELIVERED] + 1) % turns))
+    while len(taken) < count:
+        oldest = dispatch.ready.lowest()
+        assert oldest is not None, "as many are ready as were counted"
+        dispatch.discard(oldest, records.priorities[oldest], records.lanes[oldest])
+        taken.append(oldest)
+        taken += dispatch.take(min(count - len(taken), turns - 1))
+    return taken
+
+
 def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
     """Those of `offsets`, which were ready, that have not expired. More records may be due than one entry expires."""
     late = [offset for offset in offsets if 0 < group.records.expires[offset] <= now.wall_ms]
     for offset in late:
-        group.close(offset, QueueCounter.EXPIRED, now)
-    return array("Q", [offset for offset in offsets if offset in group.open]) if late else offsets
+        group.lose(offset, QueueCounter.EXPIRED, now)
+    gone = set(late)
+    return array("Q", [offset for offset in offsets if offset not in gone]) if late else offsets
 
 
 def _lease_of(group: QueueGroup, op: commands.Settle | commands.Reserve | commands.Extend, now: Now) -> Lease | None:
@@ -138,7 +160,9 @@ def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: in
                 return Status.ALREADY_PROCESSED
         case SettleKind.RELEASE:
             group.counters[QueueCounter.RELEASED] += 1
-            group.count_delivery(offset)
+            if not op.undelivered:
+                group.count_delivery(offset)
+                return _come_back(group, offset, "", now)
             group.give_back(offset, now)
         case SettleKind.RETRY:
             group.counters[QueueCounter.RETRIED] += 1
@@ -191,7 +215,7 @@ def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, com
             else:
                 group.counters[QueueCounter.RELEASED] += 1
                 group.count_delivery(offset)
-                group.give_back(offset, now)
+                _come_back(group, offset, "", now)
     if commit and leases:
         group.breaker.succeeded()
     return bool(leases)
@@ -205,15 +229,27 @@ def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int
     if group.breaker.failed(settings.breaker_failures, now.log_tick, settings.breaker_pause_ms):
         group.counters[QueueCounter.BREAKER_OPENED] += 1
     if settings.attempts_max and failures >= settings.attempts_max:
-        if settings.at_end is AtEnd.DROP:
-            group.close(offset, QueueCounter.DROPPED, now)
-            return Status.DROPPED
-        group.park(offset, reason, error, now)
-        return Status.PARKED
+        return _end(group, offset, reason, error, now)
     delay = settings.backoff_ms(failures, salt) if delay_ms is None else delay_ms
     records.set(records.due, offset, 2 * (now.log_tick + delay) + 1 if delay else 0)
+    return _come_back(group, offset, error, now)
+
+
+def _come_back(group: QueueGroup, offset: int, error: str, now: Now) -> Status:
+    """A delivery has ended, and is counted: the record is idle again, unless that was its last one."""
+    records, limit = group.records, group.settings.deliveries_max
+    if limit and records.deliveries[offset] >= limit * (1 + records.redrives[offset]):
+        return _end(group, offset, TOO_MANY_DELIVERIES, error, now)
     group.give_back(offset, now)
     return Status.OK
+
+
+def _end(group: QueueGroup, offset: int, reason: str, error: str, now: Now) -> Status:
+    if group.settings.at_end is AtEnd.DROP:
+        group.close(offset, QueueCounter.DROPPED, now)
+        return Status.DROPPED
+    group.park(offset, reason, error, now)
+    return Status.PARKED
 
 
 def expire(group: QueueGroup, now: Now, most: int) -> int:
@@ -229,7 +265,7 @@ def expire(group: QueueGroup, now: Now, most: int) -> int:
             if group.settings.expiry_is_failure:
                 _fail(group, offset, LEASE_EXPIRED, f"the lease of worker {lease.worker!r} ran out", 0, 0, now)
             else:
-                group.give_back(offset, now)
+                _come_back(group, offset, "", now)
     return count
 
 
@@ -289,10 +325,35 @@ def cancel(group: QueueGroup, op: commands.Cancel, now: Now) -> Done | Refused:
 
 
 def drop(group: QueueGroup, op: commands.Drop, now: Now) -> commands.Overflowed:
-    """Close records that are too many for the group: those that are idle and wait for no time."""
+    """Close or park records that are too many for the group: those that are idle and wait for no time."""
     idle = {offset for offset in op.offsets if group.is_idle(offset) and not group.has_its_time(offset, now)}
     idle.update(idle_below(group, op.below, now))
     return commands.Overflowed(pass_over(group, 0, sorted(idle), QueueCounter.OVERFLOWED, now))
+
+
+def swept_max(group: QueueGroup, cause: Cause) -> int:
+    """How many of the records that the group knows one sweep takes."""
+    return SWEPT_TO_PARK_MAX if group.parks(QueueCounter[cause.name]) else SWEPT_MAX
+
+
+def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) -> commands.Swept:
+    """Take idle records from the group, the oldest first."""
+    how, most, below = QueueCounter[op.cause.name], swept_max(group, op.cause), min(op.below, committed)
+    if op.cause is Cause.OVERFLOWED:
+        places = (group.dispatch.ready, group.waiting)
+        excess = max(0, sum(len(place) - place.count_from(below) for place in places) - op.keep)
+        idle = list(islice(group.idle(0, below, delayed=False), min(excess, most)))
+        return commands.Swept(pass_over(group, 0, idle, how, now), excess <= most)
+    if group.parks(how):
+        below = Offset(min(below, group.frontier))  # among unseen offsets may be some without a message
+    idle = list(islice(group.idle(group.expired_below if op.cause is Cause.EXPIRED else 0, below), most + 1))
+    is_done = len(idle) <= most
+    reached = below if is_done else idle.pop()
+    if op.cause is Cause.EXPIRED:
+        group.expired_below = max(group.expired_below, reached)
+        if group.records.redrives.pages:
+            idle = [offset for offset in idle if not group.records.redrives[offset]]
+    return commands.Swept(pass_over(group, reached, idle, how, now), is_done)
 
 
 def skip(group: QueueGroup, below: int, now: Now) -> int:

@@ -102,6 +102,7 @@ def restore_group(value: bytes, held: Held) -> QueueGroup:
     row = queues_pb2.QueueGroupRow.FromString(value)
     group = QueueGroup(QueueSettings.from_proto(row.settings), row.start, held)
     group.frontier, group.closed = row.frontier, row.closed
+    group.expired_below = row.expired_below
     group.next_lease = LeaseId(row.next_lease)
     if len(row.counters) > len(QueueCounter):
         raise ValueError(f"{len(row.counters)} counters")
@@ -153,7 +154,7 @@ def _encode_open(group: QueueGroup, page: int) -> bytes | None:
 
 def _known_counters(counters: list[int]) -> list[int]:
     """Without the last ones that are 0: older nodes do not know them."""
-    for counter in (QueueCounter.HIDDEN, QueueCounter.OVERFLOWED):
+    for counter in (QueueCounter.PURGED, QueueCounter.HIDDEN, QueueCounter.OVERFLOWED):
         if counters[counter]:
             return counters[: counter + 1]
     return counters[: QueueCounter.OVERFLOWED]
@@ -166,6 +167,7 @@ def _encode_group(group: QueueGroup) -> bytes:
         start=group.start,
         frontier=group.frontier,
         closed=group.closed,
+        expired_below=group.expired_below,
         next_lease=group.next_lease,
         counters=_known_counters(group.counters),
         lane_cursor=group.dispatch.cursor,

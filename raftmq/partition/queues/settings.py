@@ -82,6 +82,20 @@ class QueueSettings:
     rules: int = 0
     """0: as before cluster version 6. RULES: one entry applies at most ``DUE_MAX`` changes by time alone, and a waiting
     record counts as scheduled only until its time has come. Grows within a version."""
+    parks_expired: bool = False
+    """Records that expire are parked instead of closed."""
+    parks_overflowed: bool = False
+    """The same for those that are too many."""
+    deliveries_max: int = 0
+    """A record that comes back after so many deliveries is parked or dropped; each redrive allows as many more. 0:
+    without limit."""
+    priority_turns: int = 0
+    """One of so many deliveries is of the oldest ready record, whatever its priority and lane. 0: none."""
+
+    @property
+    def needs_sweeps(self) -> bool:
+        """Whether only nodes understand them that know ``commands.Sweep``."""
+        return bool(self.parks_expired or self.parks_overflowed or self.deliveries_max or self.priority_turns)
 
     @property
     def age(self) -> tuple[int, int, int]:

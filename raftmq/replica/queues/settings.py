@@ -45,6 +45,8 @@ def settings_of(group: QueueGroupRecord, context: SettingsContext) -> QueueSetti
         is_fair=bool(stored.fair_by),
         retention=_RETENTIONS[stored.retention],
         rules=newest,
+        parks_expired=stored.at_expiry == "park",
+        parks_overflowed=stored.at_overflow == "park",
     )
 
 

@@ -8,7 +8,8 @@ from hashlib import blake2b
 
 from raftmq.ids import GroupId, LogIndex
 from raftmq.partition.machine import PartitionMachine
-from raftmq.partition.queues.group import Now, check_numbers
+from raftmq.partition.queues.checks import check_numbers
+from raftmq.partition.queues.group import Now
 from raftmq.replica.replica import Replica
 from raftmq.sim.ack_and_publish import is_result
 from raftmq.sim.invariants.base import Final, Invariant, Sight

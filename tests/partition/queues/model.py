@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from raftmq.partition.queues.commands import SettleKind, Status
+from raftmq.partition.queues.commands import Cause, SettleKind, Status
 from raftmq.partition.queues.settings import AtEnd, Ordering, QueueSettings
 
 OK, DUPLICATE, LATE = Status.OK, Status.DUPLICATE, Status.LEASE_EXPIRED
@@ -49,6 +49,10 @@ class Model:
     tick: int = 0
     wall: int = 0
     due_max: int = 2
+    swept_max: int = 3
+    swept_to_park_max: int = 2
+    expired_below: int = 0
+    delivered: int = 0
     reserved: dict[int, list[list[int]]] = field(default_factory=dict)
     """By producer: offsets whose fate is that of its transaction, call by call."""
     late: dict[str, tuple[int, int] | None] = field(default_factory=lambda: dict.fromkeys(("tick", "wall", "expiry")))
@@ -141,6 +145,8 @@ class Model:
                     self.back(offset)
                     if self.settings.expiry_is_failure:
                         self.fail(offset, "LEASE_EXPIRED", "the lease of worker 'w' ran out", 0, 0)
+                    else:
+                        self.limit(offset, "")
                     self.expire(offset)
 
     def back(self, offset: int) -> None:
@@ -148,8 +154,32 @@ class Model:
 
     def expire(self, offset: int) -> None:
         record = self.records[offset]
-        if record.place == "idle" and 0 < record.expires <= self.wall:
-            record.place = "closed"
+        is_too_old = offset < self.expired_below and not record.redrives
+        if record.place == "idle" and (0 < record.expires <= self.wall or is_too_old):
+            self.lose(offset, "EXPIRED")
+
+    def parks(self, reason: str) -> bool:
+        return {"EXPIRED": self.settings.parks_expired, "OVERFLOWED": self.settings.parks_overflowed}.get(reason, False)
+
+    def lose(self, offset: int, reason: str) -> None:
+        if self.parks(reason):
+            self.park(offset, reason, "")
+        else:
+            self.records[offset].place = "closed"
+
+    def limit(self, offset: int, error: str) -> Status:
+        """It has come back, perhaps once too often."""
+        record, most = self.records[offset], self.settings.deliveries_max
+        if most and record.deliveries >= most + most * record.redrives:
+            return self.give_up(offset, "TOO_MANY_DELIVERIES", error)
+        return OK
+
+    def give_up(self, offset: int, reason: str, error: str) -> Status:
+        if self.settings.at_end is AtEnd.DROP:
+            self.records[offset].place = "closed"
+            return Status.DROPPED
+        self.park(offset, reason, error)
+        return Status.PARKED
 
     def fail(self, offset: int, reason: str, error: str, delay: int | None, salt: int) -> Status:
         record, settings = self.records[offset], self.settings
@@ -159,16 +189,12 @@ class Model:
         if is_too_much and self.tick >= self.shut_until:
             self.shut_until = self.tick + settings.breaker_pause_ms
         if settings.attempts_max and record.failures >= settings.attempts_max:
-            if settings.at_end is AtEnd.DROP:
-                record.place = "closed"
-                return Status.DROPPED
-            self.park(offset, reason, error)
-            return Status.PARKED
+            return self.give_up(offset, reason, error)
         if delay is None:
             delay = settings.backoff_ms(record.failures, salt)
         record.retry_at = self.tick + delay if delay else 0
         record.deliver_at = 0
-        return OK
+        return self.limit(offset, error)
 
     def park(self, offset: int, reason: str, error: str) -> None:
         self.records[offset].place = "parked"
@@ -183,8 +209,9 @@ class Model:
             most = 0 if self.tick < self.shut_until or self.at("leased") else 1
         taken: list[tuple[int, int, int]] = []
         count = min(most, len(self.ready))
-        for _ in range(count):
-            offset = self.next_one()
+        for number in range(self.delivered + 1, self.delivered + 1 + count):
+            is_turn = settings.priority_turns and number % settings.priority_turns == 0
+            offset = self.ready[0] if is_turn else self.next_one()
             record = self.records[offset]
             if self.late["expiry"] and 0 < record.expires <= self.wall:
                 record.place = "too late"
@@ -192,7 +219,8 @@ class Model:
             taken.append((offset, record.deliveries + 1, record.failures if record.deliveries else 0))
             record.place = "leased"
         for offset in self.at("too late"):
-            self.records[offset].place = "closed"
+            self.lose(offset, "EXPIRED")
+        self.delivered += len(taken)
         if not taken:
             return 0, []
         number, self.next_lease = self.next_lease, self.next_lease + 1
@@ -208,13 +236,16 @@ class Model:
         offsets: Sequence[int],
         delay: int | None,
         keys: Sequence[bytes],
+        *,
+        was_seen: bool = True,
     ) -> list[Status]:
-        keys = keys or [b""] * len(offsets)
-        return [self.say(lease, secret, verdict, at, delay, key) for at, key in zip(offsets, keys, strict=True)]
+        pairs = zip(offsets, keys or [b""] * len(offsets), strict=True)
+        return [self.say(lease, secret, verdict, at, delay, key, was_seen=was_seen) for at, key in pairs]
 
     def say(
-        self, number: int, secret: bytes, verdict: SettleKind, offset: int, delay: int | None, key: bytes
-    ) -> Status:
+        self, number: int, secret: bytes, verdict: SettleKind, offset: int, delay: int | None, key: bytes, *,
+        was_seen: bool,
+    ) -> Status:  # fmt: skip
         found = self.token(number, offset)
         if found is None or found[0].secret != secret:
             return LATE
@@ -231,13 +262,15 @@ class Model:
             if key:
                 self.processed = [*self.processed, key][-self.settings.processed_keys_max :]
             return OK
-        record.deliveries += 1
+        record.deliveries += was_seen
         self.back(offset)
         status = OK
         if verdict is SettleKind.RETRY:
             status = self.fail(offset, "TOO_MANY_FAILURES", "e", delay, number << 32 ^ offset)
         elif verdict is SettleKind.PARK:
             self.park(offset, "", "e")
+        elif was_seen:
+            status = self.limit(offset, "")
         self.expire(offset)
         return status
 
@@ -269,6 +302,7 @@ class Model:
                 else:
                     self.records[offset].deliveries += 1
                     self.back(offset)
+                    self.limit(offset, "")
                     self.expire(offset)
 
     def redrive(self, offsets: Sequence[int]) -> list[int]:
@@ -302,8 +336,30 @@ class Model:
         """Returns how many."""
         lost = [at for at in self.idle_in_turn if at < below or at in offsets]
         for offset in lost:
-            self.records[offset].place = "closed"
+            self.lose(offset, "OVERFLOWED")
         return len(lost)
+
+    def sweep(self, cause: Cause, below: int, keep: int) -> tuple[int, bool]:
+        """Returns how many, and whether those are all."""
+        parks = self.parks(cause.name)
+        most, unseen = self.swept_to_park_max if parks else self.swept_max, 0
+        below = min(below, self.frontier) if parks or cause is Cause.OVERFLOWED else below
+        first = self.expired_below if cause is Cause.EXPIRED else 0
+        found = [at for at in self.at("idle") if first <= at < below]
+        if cause is Cause.OVERFLOWED:
+            found = [at for at in found if at not in self.delayed]
+            found = found[: max(0, len(found) - keep)]
+        lost, reached = found[:most], found[most] if len(found) > most else below
+        if cause is Cause.EXPIRED:
+            self.expired_below = max(first, reached)
+            lost = [at for at in lost if not self.records[at].redrives]
+        for offset in range(self.frontier, reached):
+            self.records[offset] = Record(place="closed")
+            unseen += 1
+        self.frontier += unseen
+        for offset in lost:
+            self.lose(offset, cause.name)
+        return len(lost) + unseen, len(found) <= most
 
     def needs(self, held: set[int]) -> set[int]:
         """What a trim must leave in the log: leased, delayed and parked records that are not held."""

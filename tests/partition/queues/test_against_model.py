@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from raftmq.ids import LeaseId, Offset
-from raftmq.partition.queues import commands, machine
+from raftmq.partition.queues import commands, machine, ops
 from raftmq.partition.queues.commands import DONE, SettleKind
 from raftmq.partition.queues.settings import RULES, AtEnd, Ordering, QueueRetention, QueueSettings
 from tests.partition.queues.build import GROUP, SECRET, Partition
@@ -34,6 +34,10 @@ SETTINGS = st.builds(
     redrives_max=st.sampled_from([0, 2]),
     rules=st.sampled_from([RULES, RULES, 0]),
     retention=st.sampled_from([QueueRetention.KEEP, QueueRetention.KEEP, QueueRetention.DELETE_ON_ACK]),
+    parks_expired=st.booleans(),
+    parks_overflowed=st.booleans(),
+    deliveries_max=st.sampled_from([0, 0, 1, 2]),
+    priority_turns=st.sampled_from([0, 0, 1, 2, 3]),
 )
 ELAPSED = st.integers(0, 12)
 RECORDS = st.lists(
@@ -53,6 +57,8 @@ NOT_SO_FAR = 60
 @pytest.fixture(autouse=True)
 def _few_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "DUE_MAX", Model.due_max)
+    monkeypatch.setattr(ops, "SWEPT_MAX", Model.swept_max)
+    monkeypatch.setattr(ops, "SWEPT_TO_PARK_MAX", Model.swept_to_park_max)
 
 
 class QueueAgainstModel(RuleBasedStateMachine):
@@ -131,10 +137,11 @@ class QueueAgainstModel(RuleBasedStateMachine):
         keys: list[bytes] = []
         if verdict is SettleKind.ACK and data.draw(st.booleans(), label="keyed"):
             keys = [bytes([65 + offset % 5]) for offset in offsets]
+        undelivered = verdict is SettleKind.RELEASE and data.draw(st.booleans(), label="undelivered")
         self._pass(elapsed)
-        expected = self.model.settle(number, secret, verdict, offsets, delay, keys)
+        expected = self.model.settle(number, secret, verdict, offsets, delay, keys, was_seen=not undelivered)
         op = commands.Settle(GROUP, LeaseId(number), secret, verdict, tuple(offsets), delay, "", "e", tuple(keys))
-        assert self.partition.ask(op, elapsed) == commands.Settled(tuple(expected))
+        assert self.partition.ask(replace(op, undelivered=undelivered), elapsed) == commands.Settled(tuple(expected))
 
     @rule(data=st.data(), producer=st.sampled_from([1, 2]), is_late=st.booleans(), elapsed=ELAPSED)
     def reserve(self, data: st.DataObject, producer: int, is_late: bool, elapsed: int) -> None:
@@ -194,6 +201,17 @@ class QueueAgainstModel(RuleBasedStateMachine):
         answer = self.partition.ask(commands.Drop(GROUP, Offset(below), offsets), elapsed)
         assert answer == commands.Overflowed(self.model.drop(below, offsets))
 
+    @rule(data=st.data(), cause=st.sampled_from(commands.Cause), keep=st.integers(0, 3), unseen=st.integers(0, 2))
+    def sweep(self, data: st.DataObject, cause: commands.Cause, keep: int, unseen: int) -> None:
+        if unseen:
+            self._pass(0)
+            self.partition.publish(unseen)
+        end = self.partition.machine.next_offset
+        below = data.draw(st.integers(0, end + 1))
+        self._pass(0)
+        answer = self.partition.ask(commands.Sweep(GROUP, cause, Offset(below), keep))
+        assert answer == commands.Swept(*self.model.sweep(cause, min(below, end), keep))
+
     @rule(elapsed=st.integers(0, 70))
     def wait(self, elapsed: int) -> None:
         self._pass(elapsed)
@@ -220,7 +238,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         at = max(wanted, self.partition.machine.log_start_offset)
         assert answer == commands.Sought(Offset(at))
         model = self.model
-        model.start = model.frontier = at
+        model.start, model.frontier, model.expired_below = at, at, 0
         model.records, model.leases, model.processed, model.reserved = {}, {}, [], {}
 
     @rule(data=st.data())
@@ -268,6 +286,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         assert list(group.delayed) == model.delayed
         assert list(group.parked.offsets) == model.at("parked")
         assert group.leases.outstanding == len(model.at("leased"))
+        assert list(group.leases.holders) == (["w"] if model.at("leased") else [])
         assert (group.start, group.frontier, group.closed) == (model.start, model.frontier, len(model.at("closed")))
         assert [key for _, key in group.processed.items()] == model.processed
         assert set(self.partition.machine.queues.held.records) == self.held
