@@ -415,6 +415,7 @@ class NodeCore(ReplicaEvents):
 
     def leadership_began(self, group: Replica) -> None:
         self.elections.won += 1
+        self._queue_maintenance.leadership_began(group)
         _log.info("leadership began", group=group.id, term=group.node.term)
 
     def leadership_ended(self, group: Replica) -> None:
@@ -447,6 +448,7 @@ class NodeCore(ReplicaEvents):
         if image is not self._image:
             are_rules_new = image.rules is not self._image.rules
             self.queues.end_waits(_grown(self._image, image))
+            self._queue_maintenance.follow(self._image, image)
             self._adopt(image)
             if are_rules_new and self.calls.authorizer is not None:
                 self.calls.authorizer.rules_changed()

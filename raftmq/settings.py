@@ -307,6 +307,17 @@ class QueueSettings(_WithDepth):
         help="Only one worker gets the messages of a partition; the others wait for their turn.",
     )  # fmt: skip
 
+    @property
+    def has_dead_letters(self) -> bool:
+        """Whether parked messages are sent somewhere."""
+        return bool(self.dead_letter_topic or self.dead_letter_exchange)
+
+    @property
+    def drops_exactly(self) -> bool:
+        """Whether the limit on number and size holds for every grant, and not only after a second or so."""
+        is_limited = bool(self.max_depth_records or self.max_depth_bytes)
+        return is_limited and not self.depth_counts_leased and self.overflow == "drop_oldest"
+
 
 TOPIC_SETTINGS = Schema(TopicSettings)
 QUEUE_GROUP_SETTINGS = Schema(QueueSettings)

@@ -173,7 +173,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Queue.FindProcessedKeys": _WORK,
     "Queue.SetGroup": (
         Need(ALTER, GROUP, "group"), _topic(READ), _topic(WRITE, "settings.dead_letter_topic"),
-        _removal(removal.sets_no_removal),
+        Need(WRITE, EXCHANGE, "settings.dead_letter_exchange"), _removal(removal.sets_no_removal),
     ),
     "Queue.DeleteGroup": (Need(DELETE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
     "Queue.ListGroups": (_topic(DESCRIBE),),

@@ -71,8 +71,18 @@ def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
     present = QueueSettings() if known is None else known.settings
     if wanted.retention not in (KEEPS_LOG, present.retention):
         return False
-    drops = _drops_more(present.depth, wanted.depth) or (wanted.at_end == "drop" != present.at_end)
+    drops = _drops_more(present.depth, wanted.depth) or _loses_more(present, wanted)
     return not drops or (wanted.retention == KEEPS_LOG and passes_nothing_over(request, caller, image))
+
+
+def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
+    """Whether a group is done with messages without a worker's word that it kept before: sooner, or without parking."""
+    if any(
+        getattr(wanted, name) == "drop" != getattr(present, name) for name in ("at_end", "at_expiry", "at_overflow")
+    ):
+        return True
+    limits = ("message_ttl_ms", "deliveries_max") if wanted.at_end == "drop" else ("message_ttl_ms",)
+    return any((getattr(wanted, name) or inf) < (getattr(present, name) or inf) for name in limits)
 
 
 def passes_nothing_over(request: Any, _caller: Caller, image: MetadataImage) -> bool:

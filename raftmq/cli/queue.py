@@ -239,6 +239,29 @@ def _raise_first(errors: Iterable[RaftmqError | None]) -> None:
 
 @app.command()
 @client_command
+def purge(
+    target: Target,
+    name: TopicArgument,
+    group: GroupArgument,
+    partition: PartitionsOption = None,
+    yes: YesOption = False,
+    as_json: JsonOption = False,
+) -> Work:
+    """Give up all messages of a group that are neither leased nor parked; the records stay in the topic. Asks first,
+    unless --yes."""
+    if not yes:
+        confirm(f"Give up all messages that group '{group}' of topic '{name}' has yet to get?")
+
+    async def work() -> None:
+        async with target.client() as client:
+            purged = await client.queues.purge(name, group, partitions=partition or [])
+        output.show_result({"purged": purged}, f"purged {purged} of group {group} of topic {name}", as_json=as_json)
+
+    return work()
+
+
+@app.command()
+@client_command
 def seek(
     target: Target,
     name: TopicArgument,

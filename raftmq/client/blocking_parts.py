@@ -239,6 +239,7 @@ class BlockingQueues(_Part[Queues]):
     redrive = waited(Queues.redrive)
     drop_parked = waited(Queues.drop_parked)
     find_processed = waited(Queues.find_processed)
+    purge = waited(Queues.purge)
     seek = waited(Queues.seek)
     resume = waited(Queues.resume)
     cancel_scheduled = waited(Queues.cancel_scheduled)

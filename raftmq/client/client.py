@@ -347,7 +347,7 @@ class Client(PublishingClient):
     ) -> QueueWorker:
         """A worker of a queue group. A missing group is created with default settings. See `QueueWorker`.
 
-        worker: the worker's name, shown to operators of the queue.
+        worker: the worker's name, shown to operators of the queue. Empty: one of its own, of host and process.
         lease_ms: how long the worker may work on a message, 100 ms to 12 h; None: as long as the work takes. If the
             worker dies, other workers get its messages after the lease time in the group's settings.
         prefetch: how many messages the worker holds at most, 1 to 10,000; it fetches ahead up to this number. None:

@@ -56,7 +56,7 @@ class QueueWorker:
 
     **Prefetch.** Messages are fetched ahead for a program that is quick. Those that wait behind slow work are released
     after a second, for workers that are free; with ``prefetch``, after the time of a lease. The end of the block
-    releases all messages that the program did not take.
+    releases all messages that the program did not take. None of this counts as a delivery.
 
     **Partitions.** Without a list of partitions the worker takes messages of all, also of those added later.
 
@@ -267,6 +267,7 @@ class QueueWorker:
         await asyncio.gather(*(settler.drained() for settler in self._settlers.values()))
         if self._polls:
             await self._leases.close()
+        await self._calls.leave(self._polls, ENDING_MS)
 
     # -- for messages ------------------------------------------------------------------------------------------------
 
@@ -319,7 +320,7 @@ class QueueWorker:
 
     async def _poll(self, partition: int) -> None:
         """Poll a partition until the worker closes. A poll for messages that are there reserves room for them: surplus
-        messages have to be released, which counts as a delivery. A poll that waits for new messages reserves none: it
+        messages have to be released, which takes a call. A poll that waits for new messages reserves none: it
         would keep the other partitions from being polled."""
         try:
             while True:
@@ -530,4 +531,4 @@ def _may_ask_again(error: RaftmqError) -> bool:
 
 
 async def _release_all(messages: Sequence[QueueMessage]) -> None:
-    await asyncio.gather(*(message.release() for message in messages), return_exceptions=True)
+    await asyncio.gather(*(message._give_back() for message in messages), return_exceptions=True)

@@ -89,7 +89,7 @@ class QueueCounts:
     expired: int
     skipped: int
     unrouted: int = 0
-    """Messages that are parked, and not in the dead-letter topic yet."""
+    """Messages that are parked, and not sent to the dead-letter topic or exchange yet."""
     breaker_open_until_ms: int | None = None
     """Until when the circuit breaker is open, in Unix milliseconds by the partition's leader; None: it is not open."""
     breaker_trying: bool = False
@@ -97,7 +97,8 @@ class QueueCounts:
     breaker_opened: int = 0
     """How often the circuit breaker has opened."""
     overflowed: int = 0
-    """Messages that were dropped because the group was deeper than its limit; see `QueueSettings.overflow`."""
+    """Messages dropped or parked because the group was deeper than its limit; see `QueueSettings.overflow`."""
+    purged: int = 0
 
     @property
     def backlog(self) -> int:
@@ -174,7 +175,7 @@ class SettledTokens:
     refused: dict[int, RaftmqError]
     """Errors of messages that were not settled: LeaseExpired, or that of a partition that did not answer."""
     at_end: tuple[int, ...] = ()
-    """Messages that were to be retried, but have failed too often: they are parked or dropped."""
+    """Messages that were to come again, but have failed, or were delivered, too often: they are parked or dropped."""
     already_processed: tuple[int, ...] = ()
     """Messages whose key was remembered before: the work had been done already, for another message."""
 
@@ -417,6 +418,17 @@ class Queues(ClientPart):
             ProcessedKey(keys[found.position], found.partition, found.offset, found.processed_at.ToMilliseconds())
             for found in answer.found
         )
+
+    async def purge(
+        self, topic: str, group: str, *, partitions: Sequence[int] = (), timeout_ms: int = DEFAULT_TIMEOUT_MS
+    ) -> int:
+        """Let the group be done with all its messages that are neither leased nor parked, in these partitions (empty:
+        all). The records stay. Returns how many there were.
+
+        Raises UnknownQueueGroup, ClusterTooOld, and the error of a partition that failed; others may be purged then.
+        """
+        request = checked(queue_pb2.PurgeRequest)(topic=topic, group=group, partitions=partitions)
+        return int((await self._write(lambda node: node.queue.Purge, request, timeout_ms)).purged)
 
     async def seek(
         self,

@@ -145,7 +145,7 @@ class QueueMessage:
 
     @_verdict
     async def release(self) -> None:
-        """Let the message be delivered again at once. This does not count as a failure."""
+        """Let the message be delivered again at once. This counts as a delivery, not as a failure."""
         await self._settle(SettleKind.RELEASE)
 
     @_verdict
@@ -173,6 +173,15 @@ class QueueMessage:
         if refused:
             raise refused[0]
         self.delivery.lease.length_ms, self.delivery.lease.since = left_ms, began
+
+    async def _give_back(self) -> None:
+        """Release the message, which the program has not seen: that counts as no delivery."""
+        try:
+            await self._worker._settler(self.partition).give_back(self.token)
+        except BaseException as failure:
+            self._failed(failure)
+            raise
+        self.settled()
 
     async def _settle(
         self,

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
+from os import getpid
+from socket import gethostname
 from typing import TYPE_CHECKING
 
 from raftmq.client.connection import Load
@@ -11,7 +15,7 @@ from raftmq.client.leases import Lease
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.retry import RetryCheck
 from raftmq.client.router import Router
-from raftmq.errors import RaftmqError, UnknownPartition
+from raftmq.errors import RaftmqError, Unavailable, UnknownPartition
 from raftmq.v1 import queue_pb2
 
 if TYPE_CHECKING:
@@ -39,6 +43,9 @@ class ReceiveCalls:
         self._router = router
         self._worker = worker
         self._settings = settings
+        self._name = settings.worker or f"{gethostname()[:64]}-{getpid()}-{router.policy.rng.getrandbits(32):08x}"
+        self._is_in_line = False
+        """The group has one active worker, and may take this one for it."""
 
     def request(self, partition: int, asked: int, wait_ms: int) -> queue_pb2.ReceiveRequest:
         """A call for at most `asked` messages, under an id of its own."""
@@ -49,13 +56,27 @@ class ReceiveCalls:
             partition=partition,
             max_messages=asked,
             max_bytes=settings.max_bytes,
-            worker=settings.worker,
+            worker=self._name,
             attempt_id=f"{self._router.policy.rng.getrandbits(128):032x}",
         )
         request.max_wait.FromMilliseconds(wait_ms)
         if settings.lease_ms is not None:
             request.lease.FromMilliseconds(settings.lease_ms)
         return request
+
+    async def leave(self, partitions: Iterable[int], timeout_ms: int) -> None:
+        """Where only one worker is active, let the next take over now. If that fails, it does so some seconds later."""
+
+        async def leave_one(partition: int) -> None:
+            request = self.request(partition, 1, 0)
+            request.leave = True
+            with suppress(RaftmqError, TimeoutError):
+                async with asyncio.timeout(timeout_ms / 1000):
+                    await self.ask(request, lambda error: isinstance(error, Unavailable), timeout_ms)
+
+        if self._is_in_line:
+            await asyncio.gather(*map(leave_one, partitions))
+            self._is_in_line = False
 
     async def ask(
         self, request: queue_pb2.ReceiveRequest, may_retry: RetryCheck, timeout_ms: int
@@ -93,5 +114,6 @@ class ReceiveCalls:
             )
 
         answer, leased = await self._router.policy.call(attempt, judge, timeout_ms=timeout_ms)
+        self._is_in_line = answer.single_active_worker
         lease = Lease(answer.lease.ToMilliseconds(), leased)
         return [QueueMessage(self._worker, wire, lease) for wire in answer.messages]

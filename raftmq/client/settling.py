@@ -47,7 +47,7 @@ class SettleResult:
 
     already_processed: bool = False
     is_at_end: bool = False
-    """The message was to be retried, but has failed too often: it is parked or dropped."""
+    """The message was to come again, but has failed, or was delivered, too often: it is parked or dropped."""
 
 
 _SETTLED = SettleResult()
@@ -70,9 +70,12 @@ class SettleOptions(NamedTuple):
     delay_ms: int | None = None
     reason: str = ""
     error: str = ""
+    undelivered: bool = False
+    """Of a release: the program has not seen the message, so that it counts as no delivery."""
 
 
 _ACK = SettleOptions(SettleKind.ACK)
+_UNDELIVERED = SettleOptions(SettleKind.RELEASE, undelivered=True)
 
 
 class SettleAnswer(Protocol):
@@ -117,6 +120,13 @@ class Settler:
         options = SettleOptions(kind, delay_ms, reason, error)
         answer: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
         self._pending.append(PendingSettle(options, token, processed_key, answer))
+        self._wake()
+        return answer
+
+    def give_back(self, token: bytes) -> asyncio.Future[SettleResult]:
+        """Release a message that the program has not seen. The future raises as that of `settle`."""
+        answer: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
+        self._pending.append(PendingSettle(_UNDELIVERED, token, b"", answer))
         self._wake()
         return answer
 
@@ -319,7 +329,7 @@ def settle_request(
             return lambda node: node.queue.Ack, ack
         case SettleKind.RELEASE:
             return lambda node: node.queue.Release, checked(queue_pb2.ReleaseRequest)(
-                topic=topic, group=group, tokens=tokens
+                topic=topic, group=group, tokens=tokens, undelivered=options.undelivered
             )
         case SettleKind.RETRY:
             retry = checked(queue_pb2.RetryRequest)(

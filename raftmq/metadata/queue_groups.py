@@ -17,6 +17,7 @@ from raftmq.errors import InvalidArgument, PreconditionFailed, UnexpectedVersion
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId
 from raftmq.metadata.checks import check_name, fits, with_changes, without
+from raftmq.metadata.exchanges import check_routing_key
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 
 if TYPE_CHECKING:
@@ -133,13 +134,22 @@ def check_settings(settings: QueueSettings) -> None:
     QUEUE_GROUP_SETTINGS["backoff_max_ms"].check(settings.backoff_max_ms, "settings.", low=settings.backoff_first_ms)
     if not _FAIR_BY.fullmatch(settings.fair_by):
         raise InvalidArgument('is neither "key" nor "header:NAME"', field="settings.fair_by")
+    if settings.dead_letter_exchange:
+        check_name(settings.dead_letter_exchange, "settings.dead_letter_exchange", "an exchange")
+        check_routing_key(settings.dead_letter_routing_key, "settings.dead_letter_routing_key")
+        if settings.dead_letter_topic:
+            raise InvalidArgument("dead letters go to a topic or an exchange", field="settings.dead_letter_exchange")
+    elif settings.dead_letter_routing_key:
+        raise InvalidArgument(
+            "is required where dead letters have a routing key", field="settings.dead_letter_exchange"
+        )
 
 
 def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
     """Raises InvalidArgument, UnknownTopic."""
     name, field = request.settings.dead_letter_topic, "settings.dead_letter_topic"
     if not name:
-        if request.settings.dead_letter_remove:
+        if request.settings.dead_letter_remove and not request.settings.dead_letter_exchange:
             raise InvalidArgument("is required to remove what is copied to it", field=field)
     elif name == request.topic:
         raise InvalidArgument("is the group's own topic: what failed would be handed out once more", field=field)

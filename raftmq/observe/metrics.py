@@ -104,8 +104,8 @@ QUEUE_VIOLATIONS = _gauge(
 QUEUE_SETTLED = _counter(
     "queue_outcomes_total",
     "What became of messages while their partition was led here: acked, released, retried, lease_expired, parked, "
-    "redriven, dropped, expired, cancelled, skipped, routed, overflowed; and how often a breaker_opened. Read as it is "
-    "asked for: where a leadership begins, counting begins at the first reading.",
+    "redriven, dropped, expired, cancelled, skipped, routed, overflowed, purged; and how often a breaker_opened. Read "
+    "as it is asked for: where a leadership begins, counting begins at the first reading.",
     "topic",
     "group",
     "outcome",

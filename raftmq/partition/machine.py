@@ -76,6 +76,7 @@ class _Batch:
     message_id: str
     transaction: ProducerId
     flags: int
+    priority: int
 
 
 class PartitionMachine(StateMachine):
@@ -96,6 +97,9 @@ class PartitionMachine(StateMachine):
         self.queues = Queues()
         self.fold: FoldCommand | None = None
         """How far the log is to be compacted (``partition.compaction``). None: it never was."""
+        self.prioritized_below = 0
+        """The end of the newest batch with a priority that this process has applied. A hint for leaders of queues, and
+        no part of the state: it is not stored, and decides nothing."""
         self._dirty: set[ProducerId] = set()
         self._dirty_ids: dict[int, NamedBatch | None] = {}
         """By their number; None: forgotten."""
@@ -253,6 +257,8 @@ class PartitionMachine(StateMachine):
         settles = self._check_verdicts(entry) if entry.version == VERDICTS_VERSION else ()
         if batch.producer_id or batch.message_id or batch.transaction:
             self._remember(batch, entry)
+        if batch.priority:
+            self.prioritized_below = entry.next_offset
         if settles:
             return self.queues.apply(QueueCommand(settles), now, Bounds(self.whole_from, self.next_offset))
         self.queues.pass_time(now)
@@ -390,4 +396,5 @@ def _read_batch(entry: LogEntry) -> _Batch:
         message_id_of(header),
         ProducerId(header.producer_id if header.flags & FLAG_TRANSACTIONAL else 0),
         header.flags,
+        header.priority,
     )

@@ -33,6 +33,7 @@ from raftmq.partition.queues.commands import Settle
 from raftmq.partition.queues.group import QueueGroup
 from raftmq.partition.queues.machine import Queues
 from raftmq.partition.queues.offset_set import WIDTH, OffsetSet
+from raftmq.partition.queues.ops import SWEPT_TO_PARK_MAX
 from raftmq.records.batch import PRIORITY_MAX, CheckedBatch
 from raftmq.records.entry import ROW_BYTES
 from raftmq.replica.log import Extents
@@ -314,6 +315,13 @@ class QueueGroupDepth:
     state: QueueGroup
     acked: int = 0
     """Records that are acknowledged in the same entry as what wants in."""
+    counts_leased: bool = True
+    """False: records that are with workers do not count."""
+
+    @property
+    def at_once(self) -> int:
+        """How many of the records that it knows it loses by one entry."""
+        return min(DROPPED_AT_ONCE, SWEPT_TO_PARK_MAX) if self.state.settings.parks_overflowed else DROPPED_AT_ONCE
 
     @property
     def chooses(self) -> bool:
@@ -323,7 +331,8 @@ class QueueGroupDepth:
     @property
     def known(self) -> int:
         """Of what counts, the records that the group knows."""
-        return self.state.ready + len(self.state.waiting) + self.state.leases.outstanding - self.acked
+        leased = self.state.leases.outstanding - self.acked if self.counts_leased else 0
+        return self.state.ready + len(self.state.waiting) + leased
 
     def depth(self, extents: Extents, end: Offset, in_flight: int, wall_ms: int) -> Depth:
         """As ``measured``, of this group. Its bytes are those of the log there, by its share of the records."""
@@ -331,8 +340,20 @@ class QueueGroupDepth:
         records = max(0, self.known + end - state.frontier)
         if not records:
             return Depth(0, 0, 0)
-        there = measured(extents, position(state, state.parked.offsets, state.delayed), end, in_flight, wall_ms)
+        if self.counts_leased:
+            low = position(state, state.parked.offsets, state.delayed)
+        else:
+            low = Offset(next(state.idle(0, state.frontier, delayed=False), state.frontier))
+        there = measured(extents, low, end, in_flight, wall_ms)
         return Depth(records, there.bytes * min(records, there.records) // max(1, there.records), there.age_ms)
+
+    def fitting(self, extents: Extents, end: Offset) -> int | None:
+        """How many records are within the limit by number and size, with nothing to spare; None: all that count."""
+        records = self.known + end - self.state.frontier
+        most = min(records, self.limit.max_records or records)
+        if self.limit.max_bytes and (size := self.depth(extents, end, 0, 0).bytes):
+            most = min(most, records * self.limit.max_bytes // size)
+        return most if most < records else None
 
     def drop_below(self, extents: Extents, end: Offset, wall_ms: int) -> Offset | None:
         """All records before this offset that no worker has are dropped; None: none are."""
@@ -342,17 +363,17 @@ class QueueGroupDepth:
         by_age = replace(limit, max_records=0, max_bytes=0)
         too_old = start_that_fits(by_age, extents, Offset(0), end, 0, wall_ms)
         excess = depth.records - _fitting(limit, depth)
-        if self.state.ready + len(self.state.waiting) <= DROPPED_AT_ONCE:
+        if self.state.ready + len(self.state.waiting) <= self.at_once:
             below = min(end, max(self._idle(excess), too_old))
         else:
-            below = min(self._idle(DROPPED_AT_ONCE), max(self._idle(min(excess, DROPPED_AT_ONCE)), too_old))
+            below = min(self._idle(self.at_once), max(self._idle(min(excess, self.at_once)), too_old))
         return Offset(below) if below > self._idle(0) else None
 
     def least(self, extents: Extents, end: Offset, wall_ms: int) -> list[int]:
         """Of the records that the group knows, those that go for their priority, or because they are not in the sample:
         as many as are too much, or all of that kind."""
         depth = self.depth(extents, end, 0, wall_ms)
-        count = min(self.known - _fitting(self.limit, depth), DROPPED_AT_ONCE)
+        count = min(self.known - _fitting(self.limit, depth), self.at_once)
         if depth.beyond(self.limit) is None or count <= 0:
             return []
         state = self.state
@@ -379,14 +400,17 @@ def rooms(
     queues: Queues, groups: Sequence[QueueGroupRecord], settles: Sequence[Settle] = (), *, drops: bool = False
 ) -> list[QueueGroupDepth]:
     """Those of `groups` that have a limit, and hold back who produces, or (`drops`) lose records. One that is new is
-    not among them until the partition knows it: its leader sees to that within a second."""
+    not among them until the partition knows it: its leader sees to that. Of a limit that
+    holds exactly only the age is left here: ``queues.sweeper`` sees to the rest."""
     found: list[QueueGroupDepth] = []
     for group in groups:
         queue, limit = QueueId(group.id), group.settings.depth
         state = queues.groups.get(queue)
+        if group.settings.drops_exactly:
+            limit = replace(limit, max_records=0, max_bytes=0)
         if limit and state is not None and limit.holds_back is not drops:
             acked = sum(len(settle.offsets) for settle in settles if settle.group == queue)
-            found.append(QueueGroupDepth(queue, group.name, limit, state, acked))
+            found.append(QueueGroupDepth(queue, group.name, limit, state, acked, group.settings.depth_counts_leased))
     return found
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from raftmq.broker.queues.dead_letters import PREFIX
+from raftmq.broker.queues.letter_copies import PREFIX
 from raftmq.ids import QueueId, Term
 from raftmq.partition import commands
 from raftmq.partition.machine import PartitionMachine

@@ -306,8 +306,8 @@ class QueueGroupSettings(_message.Message):
     """
     dead_letter_exchange: _builtins.str
     """Parked messages are published to this exchange, as they are copied to `dead_letter_topic`; not both. It need not exist yet.
-    What it routes nowhere stays parked, and is tried again (QueueCounts.unrouted). So does a message that has gone round in a
-    circle by expiry or overflow alone, as far as this group is concerned: it is not published a second time.
+    What it routes nowhere stays parked, and is tried again (QueueCounts.unrouted). A message that expired or overflowed is not
+    sent to a topic where that has happened to it since a worker last gave it up (header raftmq-dead-letter-path).
     """
     dead_letter_routing_key: _builtins.str
     """Their routing key. Empty: each message's own header `raftmq-routing-key`."""
@@ -562,8 +562,11 @@ class ReceiveResponse(_message.Message):
     WAITED_FIELD_NUMBER: _builtins.int
     ACKED_FIELD_NUMBER: _builtins.int
     READY_FIELD_NUMBER: _builtins.int
+    SINGLE_ACTIVE_WORKER_FIELD_NUMBER: _builtins.int
     ready: _builtins.int
     """Messages that are ready in the partition after these were leased, unseen ones included."""
+    single_active_worker: _builtins.bool
+    """The group has `single_active_worker`: a worker that stops should `leave`, so that the next need not wait."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -593,10 +596,11 @@ class ReceiveResponse(_message.Message):
         waited: _duration_pb2.Duration | None = ...,
         acked: Global___AckResponse | None = ...,
         ready: _builtins.int = ...,
+        single_active_worker: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "waited", b"waited"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "messages", b"messages", "ready", b"ready", "waited", b"waited"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "header", b"header", "lease", b"lease", "messages", b"messages", "ready", b"ready", "single_active_worker", b"single_active_worker", "waited", b"waited"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -831,19 +835,25 @@ class ReleaseResponse(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
+    AT_END_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___VerdictFailure]: ...
+    @_builtins.property
+    def at_end(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Tokens, by position, whose messages were delivered too often (`deliveries_max`): they are parked, or dropped."""
+
     def __init__(
         self,
         *,
         header: _types_pb2.ResponseHeader | None = ...,
         failures: _abc.Iterable[Global___VerdictFailure] | None = ...,
+        at_end: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "header", b"header"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_end", b"at_end", "failures", b"failures", "header", b"header"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1102,7 +1112,7 @@ class PeekedMessage(_message.Message):
     worker: _builtins.str
     """Of leased messages."""
     reason: _builtins.str
-    """Of parked messages: the word given, or LEASE_EXPIRED, TOO_MANY_FAILURES."""
+    """Of parked messages: the word given, or LEASE_EXPIRED, TOO_MANY_FAILURES, TOO_MANY_DELIVERIES, EXPIRED, OVERFLOWED."""
     error: _builtins.str
     """What the last failure told."""
     redrives: _builtins.int
@@ -1549,13 +1559,14 @@ class QueueCounts(_message.Message):
     BREAKER_TRYING_FIELD_NUMBER: _builtins.int
     BREAKER_OPENED_FIELD_NUMBER: _builtins.int
     OVERFLOWED_FIELD_NUMBER: _builtins.int
+    PURGED_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     ready: _builtins.int
     leased: _builtins.int
     delayed: _builtins.int
     parked: _builtins.int
     done: _builtins.int
-    """Done since the group began here: acknowledged, expired, dropped, skipped, overflowed."""
+    """Done since the group began here: acknowledged, expired, dropped, skipped, overflowed, purged."""
     unseen: _builtins.int
     """Records that the group does not know of yet: new ones, which are as good as ready."""
     lowest_unfinished: _builtins.int
@@ -1574,13 +1585,15 @@ class QueueCounts(_message.Message):
     expired: _builtins.int
     skipped: _builtins.int
     unrouted: _builtins.int
-    """Parked, and not yet in the group's `dead_letter_topic`; 0 where it has none."""
+    """Parked, and not yet sent to the group's `dead_letter_topic` or `dead_letter_exchange`; 0 where it has neither."""
     breaker_trying: _builtins.bool
     """The breaker was open, and no message has been acknowledged since: they are handed out one at a time."""
     breaker_opened: _builtins.int
     """How often it has opened, counted as above."""
     overflowed: _builtins.int
-    """Dropped, because the group had too much before it (QueueGroupSettings.depth); counted as above."""
+    """Dropped or parked, because the group had too much before it (QueueGroupSettings.depth); counted as above."""
+    purged: _builtins.int
+    """By Purge; counted as above."""
     @_builtins.property
     def breaker_open_until(self) -> _timestamp_pb2.Timestamp:
         """The circuit breaker is open, and nothing is handed out, until then, by the clock of the partition's leader. Unset: it is
@@ -1612,10 +1625,11 @@ class QueueCounts(_message.Message):
         breaker_trying: _builtins.bool = ...,
         breaker_opened: _builtins.int = ...,
         overflowed: _builtins.int = ...,
+        purged: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["breaker_open_until", b"breaker_open_until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "breaker_open_until", b"breaker_open_until", "breaker_opened", b"breaker_opened", "breaker_trying", b"breaker_trying", "delayed", b"delayed", "done", b"done", "dropped", b"dropped", "expired", b"expired", "expired_leases", b"expired_leases", "leased", b"leased", "leases", b"leases", "lowest_unfinished", b"lowest_unfinished", "overflowed", b"overflowed", "parked", b"parked", "partition", b"partition", "ready", b"ready", "retried", b"retried", "skipped", b"skipped", "start", b"start", "unrouted", b"unrouted", "unseen", b"unseen", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "breaker_open_until", b"breaker_open_until", "breaker_opened", b"breaker_opened", "breaker_trying", b"breaker_trying", "delayed", b"delayed", "done", b"done", "dropped", b"dropped", "expired", b"expired", "expired_leases", b"expired_leases", "leased", b"leased", "leases", b"leases", "lowest_unfinished", b"lowest_unfinished", "overflowed", b"overflowed", "parked", b"parked", "partition", b"partition", "purged", b"purged", "ready", b"ready", "retried", b"retried", "skipped", b"skipped", "start", b"start", "unrouted", b"unrouted", "unseen", b"unseen", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1661,7 +1675,7 @@ class ParkedFilter(_message.Message):
     PARKED_AFTER_FIELD_NUMBER: _builtins.int
     PARKED_BEFORE_FIELD_NUMBER: _builtins.int
     reason: _builtins.str
-    """The word given to Park, or LEASE_EXPIRED, TOO_MANY_FAILURES."""
+    """The word given to Park, or LEASE_EXPIRED, TOO_MANY_FAILURES, TOO_MANY_DELIVERIES, EXPIRED, OVERFLOWED."""
     error_contains: _builtins.str
     """A part of the last error's text."""
     @_builtins.property

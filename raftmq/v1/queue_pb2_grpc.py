@@ -251,7 +251,8 @@ class QueueServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DescribeGroup(self, request, context):
-        """A group's settings, and how many of its records are in which state, by partition.
+        """A group's settings, and how many of its records are in which state, by partition. Covers everything that was acknowledged
+        before the call, and every message that had expired: by `expires_at_ms`, among the 65,536 oldest of a partition.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

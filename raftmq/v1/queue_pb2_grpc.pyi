@@ -82,7 +82,9 @@ class QueueStub:
     ListGroups: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ListGroupsRequest, _queue_pb2.ListGroupsResponse]
     """Settings of all groups of a topic, or of all topics. Any node answers, as with ListTopics."""
     DescribeGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.DescribeGroupRequest, _queue_pb2.DescribeGroupResponse]
-    """A group's settings, and how many of its records are in which state, by partition."""
+    """A group's settings, and how many of its records are in which state, by partition. Covers everything that was acknowledged
+    before the call, and every message that had expired: by `expires_at_ms`, among the 65,536 oldest of a partition.
+    """
     Peek: _grpc.UnaryUnaryMultiCallable[_queue_pb2.PeekRequest, _queue_pb2.PeekResponse]
     """Looks at records of a partition that are in one state, the parked ones (dead letters) above all. Changes nothing."""
     Redrive: _grpc.UnaryUnaryMultiCallable[_queue_pb2.RedriveRequest, _queue_pb2.RedriveResponse]
@@ -162,7 +164,9 @@ class QueueAsyncStub(QueueStub):
     ListGroups: _aio.UnaryUnaryMultiCallable[_queue_pb2.ListGroupsRequest, _queue_pb2.ListGroupsResponse]  # type: ignore[assignment]
     """Settings of all groups of a topic, or of all topics. Any node answers, as with ListTopics."""
     DescribeGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.DescribeGroupRequest, _queue_pb2.DescribeGroupResponse]  # type: ignore[assignment]
-    """A group's settings, and how many of its records are in which state, by partition."""
+    """A group's settings, and how many of its records are in which state, by partition. Covers everything that was acknowledged
+    before the call, and every message that had expired: by `expires_at_ms`, among the 65,536 oldest of a partition.
+    """
     Peek: _aio.UnaryUnaryMultiCallable[_queue_pb2.PeekRequest, _queue_pb2.PeekResponse]  # type: ignore[assignment]
     """Looks at records of a partition that are in one state, the parked ones (dead letters) above all. Changes nothing."""
     Redrive: _aio.UnaryUnaryMultiCallable[_queue_pb2.RedriveRequest, _queue_pb2.RedriveResponse]  # type: ignore[assignment]
@@ -311,7 +315,9 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.DescribeGroupRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.DescribeGroupResponse, _abc.Awaitable[_queue_pb2.DescribeGroupResponse]]:
-        """A group's settings, and how many of its records are in which state, by partition."""
+        """A group's settings, and how many of its records are in which state, by partition. Covers everything that was acknowledged
+        before the call, and every message that had expired: by `expires_at_ms`, among the 65,536 oldest of a partition.
+        """
 
     @_abc_1.abstractmethod
     def Peek(

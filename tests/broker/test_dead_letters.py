@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from raftmq.broker.queues.dead_letters import BATCH, DeadLetters
+from raftmq import status
+from raftmq.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetters
 from raftmq.errors import NotLeader, UnknownTopic
 from raftmq.ids import GroupId, QueueId
+from raftmq.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
 from raftmq.metadata.features import PARKINGS_NAMED
 from raftmq.metadata.queue_groups import QueueGroupRecord
 from raftmq.partition.queues.commands import Routed
+from raftmq.partition.queues.offset_set import OffsetSet
 from raftmq.records.batch import check_batch, check_records, decode_records, partition_for_key
 from raftmq.replica.queues.peek import Peeked, PeekRequest
 from raftmq.settings import QueueSettings, TopicSettings
@@ -26,8 +30,8 @@ PARTITION = GroupId(9)
 class Node:
     """Leads one partition, where these are parked; ``refused``: values that the topic of dead letters does not take."""
 
-    def __init__(self, parked: list[Peeked], *, remove: bool = False) -> None:
-        settings = QueueSettings(dead_letter_topic="letters", dead_letter_remove=remove)
+    def __init__(self, parked: list[Peeked], *, remove: bool = False, **more: Any) -> None:
+        settings = QueueSettings(dead_letter_remove=remove, **more or {"dead_letter_topic": "letters"})
         partition = SimpleNamespace(partition=0, group=PARTITION)
         topic = SimpleNamespace(topic_id=1, name="orders", partitions=(partition,))
         self.groups = {
@@ -35,6 +39,7 @@ class Node:
             6: QueueGroupRecord(6, 1, "plain", QueueSettings()),
         }
         self.image = SimpleNamespace(topics={"orders": topic}, queue_groups=self.groups, cluster_version=PARKINGS_NAMED)
+        self.image.exchanges, self.image.partition = {}, lambda _: (topic, partition)
         self.parked = parked
         self.copied_before: list[Peeked] = []
         self.refused: set[bytes] = set()
@@ -49,8 +54,8 @@ class Node:
         self.letters = DeadLetters(view, self)
 
     async def look(self) -> None:
-        async with asyncio.TaskGroup() as tasks:
-            self.letters.run_once(tasks)
+        for queue in self.groups:
+            await self.letters.copy(PARTITION, QueueId(queue), OffsetSet())
 
     def leads(self, group: GroupId) -> bool:
         return group == PARTITION
@@ -63,7 +68,7 @@ class Node:
 
     async def peek(self, request: PeekRequest) -> tuple[list[Peeked], int | None]:
         assert request.unrouted
-        most, found = request.messages, [one for one in self.parked if one.offset >= request.offset]
+        most, found = request.messages, [one for one in self.parked if one.offset not in (request.without or ())]
         return found[:most], found[most].offset if len(found) > most else None
 
     def routed(self, most: int) -> list[Peeked]:
@@ -75,12 +80,13 @@ class Node:
         self.parked = [one for one in self.parked if one.offset not in op.offsets]
         self.copied_before = [one for one in self.copied_before if one.offset not in op.offsets]
 
-    async def call(self, _name: str, request: Any, _context: object) -> None:
+    async def call(self, _name: str, request: Any, _context: object) -> broker_pb2.ProduceResponse:
         if any(record.value in self.refused for record in request.records):
             raise UnknownTopic("it is gone")
         if request.topic in self.silent:
             await self.silent[request.topic].wait()
         self.requests.append(request)
+        return broker_pb2.ProduceResponse()
 
 
 def letter(offset: int, **known: Any) -> Peeked:
@@ -107,8 +113,6 @@ async def test_what_cannot_be_copied_stays_and_keeps_nobody_behind_it() -> None:
     stuck = [letter(offset) for offset in range(BATCH)]
     node = Node([*stuck, letter(BATCH)])
     node.refused = {b"%d" % one.offset for one in stuck}
-    await node.look()
-    assert node.ops == []
     await node.look()
     assert [list(op.offsets) for op in node.ops] == [[BATCH]]
     node.refused.clear()
@@ -160,8 +164,6 @@ async def test_what_cannot_be_read_is_not_copied_and_keeps_nobody_behind_it() ->
     unread = [letter(offset, record=None) for offset in range(BATCH)]
     node = Node([*unread, letter(BATCH)], remove=True)
     await node.look()
-    assert (node.requests, node.ops) == ([], [])
-    await node.look()
     assert [list(op.offsets) for op in node.ops] == [[BATCH]]
     assert node.parked == unread
     node.parked[3] = letter(3)
@@ -174,16 +176,20 @@ async def test_a_topic_that_does_not_answer_keeps_no_other_group() -> None:
     node = Node([letter(0)])
     node.groups[7] = QueueGroupRecord(7, 1, "other", QueueSettings(dead_letter_topic="elsewhere"))
     node.silent["letters"] = asyncio.Event()
-    async with asyncio.TaskGroup() as tasks:
-        node.letters.run_once(tasks)
-        await node.was_routed.wait()
-        assert [(op.group, request.topic) for op, request in zip(node.ops, node.requests, strict=True)] == [
-            (7, "elsewhere")
-        ]
-        node.letters.run_once(tasks)
-        await asyncio.sleep(0)
-        assert node.looked == [5, 7, 7], "what is under way is not begun again"
-        node.silent["letters"].set()
+    running = asyncio.create_task(node.letters.run())
+    for queue in (5, 7):
+        node.letters.wake(PARTITION, QueueId(queue))
+    await node.was_routed.wait()
+    assert [(op.group, request.topic) for op, request in zip(node.ops, node.requests, strict=True)] == [
+        (7, "elsewhere")
+    ]
+    node.was_routed.clear()
+    node.letters.wake(PARTITION, QueueId(5))
+    await asyncio.sleep(0)
+    assert node.looked == [5, 7], "what is under way is not begun again"
+    node.silent["letters"].set()
+    await node.was_routed.wait()
+    running.cancel()
     assert [request.topic for request in node.requests] == ["elsewhere", "letters"]
 
 
@@ -232,3 +238,107 @@ async def test_what_was_copied_before_it_was_to_be_removed_is_parked_no_longer()
     await node.look()
     assert [(list(op.offsets), op.remove, list(op.parked_ticks)) for op in node.ops] == [([3, 4], True, [7, 8])]
     assert node.requests == []
+
+
+def headers_of(record: types_pb2.Record) -> dict[str, bytes]:
+    assert len({header.name for header in record.headers}) == len(record.headers)
+    return {header.name.removeprefix("raftmq-"): header.value for header in record.headers}
+
+
+def with_exchange(node: Node, **topics: Sequence[str]) -> None:
+    """The exchange "dead" is there, and leads to these topics by routing key."""
+    bindings = tuple(Binding(topic, "", key) for key, names in topics.items() for topic in names)
+    node.image.exchanges = {"dead": ExchangeRecord("dead", ExchangeKind.DIRECT, "", bindings)}
+
+
+def keyed(offset: int, key: bytes, path: bytes = b"", **known: Any) -> Peeked:
+    record = types_pb2.Record(value=b"%d" % offset)
+    record.headers.add(name="raftmq-routing-key", value=key)
+    if path:
+        record.headers.add(name="raftmq-dead-letter-path", value=path)
+        record.headers.add(name="raftmq-dead-letter-reason", value=b"of before")
+    return letter(offset, record=record, **known)
+
+
+async def test_an_exchange_routes_each_by_its_own_key_and_what_it_cannot_stays() -> None:
+    parked = [keyed(0, b"a"), keyed(1, b"b"), keyed(2, b"nowhere"), keyed(3, b"\xff"), letter(4)]
+    node = Node(parked, dead_letter_exchange="dead")
+    await node.look()
+    assert (node.requests, node.ops) == ([], []), "the exchange is yet to come"
+    with_exchange(node, a=["one"], b=["one", "two"])
+    await node.look()
+    sent = [(request.topic, request.records[0].value) for request in node.requests]
+    assert sent == [("one", b"0"), ("one", b"1"), ("two", b"1")]
+    assert [one.offset for one in node.parked] == [2, 3, 4]
+
+
+async def test_a_routing_key_of_the_group_takes_the_place_of_that_of_the_message() -> None:
+    node = Node([keyed(0, b"a")], dead_letter_exchange="dead", dead_letter_routing_key="b")
+    with_exchange(node, a=["one"], b=["two"])
+    await node.look()
+    (request,) = node.requests
+    assert (request.topic, headers_of(request.records[0])["routing-key"]) == ("two", b"b")
+
+
+async def test_a_letter_is_safe_only_if_every_topic_has_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node([keyed(0, b"a")], dead_letter_exchange="dead")
+    with_exchange(node, a=["one", "two"])
+
+    async def call(_name: str, request: Any, _context: object) -> broker_pb2.ProduceResponse:
+        response = broker_pb2.ProduceResponse()
+        if request.topic == "one":
+            response.results.add(error=status.to_message(UnknownTopic("it is gone")))
+        return response
+
+    monkeypatch.setattr(node, "call", call)
+    await node.look()
+    assert node.ops == []
+
+
+async def test_a_circle_ends_unless_a_worker_has_a_part_in_it() -> None:
+    parked = [
+        keyed(0, b"own", reason="EXPIRED"),
+        keyed(1, b"back", b"first", reason="OVERFLOWED"),
+        keyed(2, b"both", b"first", reason="EXPIRED"),
+        keyed(3, b"back", b"first", reason="rejected"),
+    ]
+    node = Node(parked, dead_letter_exchange="dead")
+    with_exchange(node, own=["orders"], back=["first"], both=["first", "other"])
+    await node.look()
+    told = [(request.topic, headers_of(request.records[0])) for request in node.requests]
+    assert [(topic, one.get("dead-letter-path"), one["dead-letter-reason"]) for topic, one in told] == [
+        ("other", b"first,orders", b"EXPIRED"), ("first", None, b"rejected"),
+    ]  # fmt: skip
+    assert [one.offset for one in node.parked] == [0, 1]
+
+
+async def test_what_expired_together_is_sent_together_and_again_under_the_same_id() -> None:
+    parked = [letter(offset, reason="EXPIRED", parked_tick=offset // 6) for offset in range(8)]
+    node = Node(parked)
+    with_letters(node, 10_000)
+    await node.look()
+    first, node.requests, node.parked = node.requests, [], parked[4:]
+    assert [b"".join(record.value for record in request.records) for request in first] == [b"0123", b"45", b"67"]
+    assert len({request.message_id for request in first}) == 3
+    await node.look()
+    assert node.requests == first[1:]
+
+
+async def test_a_carrier_takes_the_place_of_the_exchange() -> None:
+    node = Node([letter(0), letter(1), letter(2)], remove=True, dead_letter_exchange="dead")
+    offered: list[DeadLetter] = []
+
+    async def carry(letters: Sequence[DeadLetter]) -> list[bool]:
+        offered.extend(letters)
+        if len(offered) > 3:
+            raise UnknownTopic("it is gone")
+        return [one.offset != 1 for one in letters]
+
+    node.letters.carrier = lambda _topic, _group: carry
+    await node.look()
+    await node.look()
+    assert [(one.record.value, one.reason) for one in offered[:2]] == [
+        (b"%d" % at, "TOO_MANY_FAILURES") for at in (0, 1)
+    ]
+    assert offered[3] == offered[1]
+    assert ([(list(op.offsets), op.remove) for op in node.ops], node.requests) == ([([0, 2], True)], [])

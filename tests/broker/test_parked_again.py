@@ -14,6 +14,7 @@ from raftmq.ids import Offset, QueueId
 from raftmq.metadata.features import CLUSTER_VERSION
 from raftmq.metadata.queue_groups import SetQueueGroup
 from raftmq.partition.queues import commands
+from raftmq.partition.queues.offset_set import OffsetSet
 from raftmq.replica.queues.requests import SettleKind
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2
@@ -46,13 +47,12 @@ class Copied(Queue):
         meanwhile, self.meanwhile = self.meanwhile, None
         if meanwhile is not None:
             await meanwhile()
+        return broker_pb2.ProduceResponse()
 
     def copy(self) -> None:
-        async def look() -> None:
-            async with asyncio.TaskGroup() as tasks:
-                DeadLetters(self.assembly(self.lead).view, self).run_once(tasks)
-
-        self.do(self.lead, look())
+        """Once: what is parked meanwhile is left."""
+        letters = DeadLetters(self.assembly(self.lead).view, self)
+        self.do(self.lead, letters.copy(GROUP, QueueId(self.known.id), OffsetSet()))
 
     async def park_again(self) -> None:
         queues, group = self.assembly(self.lead).queues, self.known

@@ -44,6 +44,7 @@ GOOD: dict[str, dict[str, Any]] = {
     "DescribeGroup": {},
     "Peek": {"partition": 0, "state": PARKED},
     "Redrive": {},
+    "Purge": {},
     "SeekGroup": {"earliest": True},
     "ResumeGroup": {},
     "CancelScheduled": {"partition": 0, "offset": 1},
@@ -100,6 +101,7 @@ BAD: list[tuple[str, str, dict[str, Any]]] = [
     ("Redrive", "filter.parked_before", {"filter": queue_pb2.ParkedFilter(parked_before=Timestamp(nanos=-1))}),
     ("Redrive", "max_messages", {"max_messages": 100_001}),
     ("Redrive", "timeout", {"timeout": Duration()}),
+    ("Purge", "partitions[0]", {"partitions": [99]}),
     ("SeekGroup", "partitions[0]", {"partitions": [99]}),
     ("SeekGroup", "partitions", {"partitions": [0] * 10_001}),
     ("SeekGroup", "offset", {"earliest": None}),
@@ -120,7 +122,8 @@ BAD: list[tuple[str, str, dict[str, Any]]] = [
     ("FindProcessedKeys", "partitions", {"partitions": [0] * 10_001}),
 ]
 ANYTHING = {
-    "Receive": {"no_forward"},
+    "Receive": {"no_forward", "leave"},
+    "Release": {"undelivered"},
     "Peek": {"no_forward"},
     "CancelScheduled": {"no_forward"},
     "Redrive": {"rate_per_s", "dry_run"},

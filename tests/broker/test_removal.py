@@ -105,6 +105,8 @@ def test_an_operator_keeps_records_at_least_as_long(
         ("queue", "retention=delete_on_ack lease=1m", True),
         ("queue", "retention=log", True),
         ("queue", "retention=delete_on_ack at_end=drop", False),
+        ("queue", "retention=delete_on_ack message_ttl=1h", False),
+        ("queue", "retention=delete_on_ack at_expiry=park deliveries_max=3", True),
         ("queue", "retention=delete_on_ack max_depth_records=5 overflow=drop_oldest", False),
     ],
 )
@@ -116,8 +118,15 @@ def test_settings_of_queue_groups_have_nothing_more_removed(
     assert is_allowed(authorizer, "Queue.SetGroup", request) is allowed
 
 
+def test_dead_letters_go_to_an_exchange_only_for_who_may_publish_there(authorizer: Authorizer) -> None:
+    request = queue_pb2.SetGroupRequest(topic="kept", group="jobs")
+    request.settings.dead_letter_exchange = "dead"
+    with pytest.raises(PermissionDenied, match="exchange"):
+        is_allowed(authorizer, "Queue.SetGroup", request)
+
+
 def test_messages_are_passed_over_where_the_log_keeps_them(authorizer: Authorizer) -> None:
-    for kind in (queue_pb2.SeekGroupRequest, queue_pb2.DropParkedRequest):
+    for kind in (queue_pb2.SeekGroupRequest, queue_pb2.DropParkedRequest, queue_pb2.PurgeRequest):
         method = f"Queue.{kind.DESCRIPTOR.name.removesuffix('Request')}"
         assert is_allowed(authorizer, method, kind(topic="kept", group="jobs"))
         assert not is_allowed(authorizer, method, kind(topic="queue", group="audit"))

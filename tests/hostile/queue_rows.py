@@ -178,6 +178,13 @@ def _groups(topic: str) -> Iterator[Parts]:
     yield settings("dead letters to itself", "dead_letter_topic", dead_letter_topic=topic)
     yield settings("dead letters to a reserved topic", "dead_letter_topic", dead_letter_topic="__groups")
     yield settings("dead letters removed, to nowhere", "dead_letter_topic", dead_letter_remove=True)
+    yield settings("dead letters to no name", "dead_letter_exchange", dead_letter_exchange="a b")
+    yield settings("dead letters two ways", "dead_letter_exchange", dead_letter_exchange="x", dead_letter_topic="y")
+    yield settings("a routing key for no exchange", "dead_letter_exchange", dead_letter_routing_key="k")
+    yield settings(
+        "a long routing key", "dead_letter_routing_key", dead_letter_exchange="x", dead_letter_routing_key="é" * 128
+    )
+    yield settings("four billion deliveries", "deliveries_max", deliveries_max=2**32 - 1)
     yield settings("dead letters to an unknown topic", "dead_letter_topic", "UNKNOWN_TOPIC", dead_letter_topic="nope")
     yield settings("a pause backwards", "breaker_pause", breaker_pause=Duration(seconds=-1))
 
@@ -208,6 +215,8 @@ def _tended(topic: str) -> Iterator[Parts]:
     yield tend("DropParked", "four billion messages", "max_messages", max_messages=2**32 - 1)
     yield tend("DropParked", "offsets of no partition", "partition", filter=offsets)
     yield tend("DropParked", "an unknown group", "group", "UNKNOWN_QUEUE_GROUP")
+    yield tend("Purge", "of an unknown partition", "partitions[0]", "UNKNOWN_PARTITION", partitions=[2**32 - 1])
+    yield tend("Purge", "an unknown group", "group", "UNKNOWN_QUEUE_GROUP")
     yield tend("SeekGroup", "to nowhere", "offset")
     yield tend("SeekGroup", "to an offset of 2^64 - 1", "offset", offset=2**64 - 1)
     yield tend("SeekGroup", "to a time before all", "appended_at", appended_at=Timestamp(seconds=-(2**63)))

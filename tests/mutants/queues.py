@@ -8,6 +8,7 @@ from itertools import count
 from typing import Any
 
 from raftmq import status
+from raftmq.broker.queues import dead_letters
 from raftmq.broker.queues.dead_letters import DeadLetters
 from raftmq.client import settling
 from raftmq.client.queue_message import Lease as Holding
@@ -17,7 +18,7 @@ from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
 from raftmq.ids import Offset
 from raftmq.partition.queues import ops, rows
 from raftmq.partition.queues.commands import DONE, Cancel, Redrive, Status
-from raftmq.partition.queues.group import Now, QueueCounter, QueueGroup, RecordState
+from raftmq.partition.queues.group import Now, QueueCounter, QueueGroup
 from raftmq.partition.queues.leases import Lease, Leases
 from raftmq.partition.queues.machine import Queues
 from raftmq.partition.queues.offset_set import OffsetSet
@@ -35,6 +36,7 @@ LEASES = "tests/partition/queues/test_leases.py"
 ORDER = "tests/partition/queues/test_order_and_time.py"
 LETTERS = "tests/broker/test_dead_letters.py"
 KEEPING = "tests/partition/queues/test_keeping.py"
+ON_TIME = "tests/broker/test_queue_losses.py"
 TOGETHER = "tests/replica/test_verdicts_with_batch.py"
 
 
@@ -283,35 +285,29 @@ def letters_taken_for_sent(patch: Patch) -> None:
     """A dead letter counts as copied whatever became of its copy."""
 
     @instead(patch, DeadLetters, "_send")
-    async def sending(send: Any, self: DeadLetters, *letter: Any) -> bool:
+    async def sending(send: Any, self: DeadLetters, *letter: Any) -> None:
         await send(self, *letter)
-        return True
 
 
 @mutant(AREA, LETTERS, "test_a_copy_goes_again_under_the_same_id_and_the_next_parking_under_another")
 def letters_sent_under_new_ids(patch: Patch) -> None:
     """A dead letter that is copied again is another message each time."""
-    send, attempts = DeadLetters._send, count()
+    attempts = count()
 
-    async def sending(self: DeadLetters, topic: Any, partition: Any, group: Any, letter: Peeked, record: Any) -> bool:
-        anew = replace(letter, parked_tick=letter.parked_tick + next(attempts))
-        return await send(self, topic, partition, group, anew, record)
+    @instead(patch, dead_letters, "_letter")
+    def making(make: Any, *parked: Any) -> Any:
+        letter = make(*parked)
+        return replace(letter, message_id=f"{letter.message_id}-{next(attempts)}")
 
-    patch.setattr(DeadLetters, "_send", sending)
 
-
-@mutant(AREA, LETTERS, "test_what_cannot_be_copied_stays_and_keeps_nobody_behind_it")
+@mutant(AREA, ON_TIME, "test_dead_letters_wait_for_their_exchange")
 def letters_tried_once(patch: Patch) -> None:
     """A leader copies each dead letter once, and never looks back."""
+    tried: dict[tuple[DeadLetters, int, int], OffsetSet] = {}
 
-    @instead(patch, DeadLetters, "_copy_batch")
-    async def looking(look: Any, self: DeadLetters, topic: Any, partition: Any, group: Any) -> None:
-        key = (group.id, partition.group)
-        before = self._next.get(key, 0)
-        leader = await self._view.queues.group(partition.group, group)
-        seen, _ = await leader.peek(PeekRequest(RecordState.PARKED, before, 100, unrouted=True))
-        await look(self, topic, partition, group)
-        self._next[key] = seen[-1].offset + 1 if seen else before
+    @instead(patch, DeadLetters, "copy")
+    async def copying(copy: Any, self: DeadLetters, partition: int, queue: int, _stuck: OffsetSet) -> Any:
+        return await copy(self, partition, queue, tried.setdefault((self, partition, queue), OffsetSet()))
 
 
 @mutant(AREA, "tests/replica/test_queue_peek.py", "test_dead_letters_that_are_to_be_copied_come_with_their_own_records")

@@ -19,7 +19,8 @@ from raftmq.observe import queues
 from raftmq.observe.lasting import Outcomes, Sum
 from raftmq.observe.metrics import Readings
 from raftmq.partition.machine import PartitionMachine
-from raftmq.partition.queues.group import QueueGroup, check_numbers
+from raftmq.partition.queues.checks import check_numbers
+from raftmq.partition.queues.group import QueueGroup
 from raftmq.partition.queues.leases import Lease, Leases
 from raftmq.partition.queues.offset_set import OffsetSet
 from raftmq.partition.queues.settings import QueueSettings as Rules

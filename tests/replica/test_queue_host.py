@@ -21,9 +21,10 @@ from raftmq.partition.queues.machine import Bounds, Queues
 from raftmq.partition.queues.records import Held
 from raftmq.partition.queues.settings import QueueSettings as Rules
 from raftmq.ports import BatchRow
-from raftmq.replica.queues import group_leader
-from raftmq.replica.queues.group_leader import AHEAD, NOTHING, QueueGroupLeader
+from raftmq.replica.queues import group_leader, lookahead
+from raftmq.replica.queues.group_leader import NOTHING, QueueGroupLeader
 from raftmq.replica.queues.local_queues import LocalQueues
+from raftmq.replica.queues.lookahead import AHEAD
 from raftmq.replica.queues.records import ENQUEUE_MAX, DecodedBatch, RecordCache, Records
 from raftmq.replica.queues.requests import ReceiveRequest
 from raftmq.replica.queues.settings import SettingsContext
@@ -76,7 +77,7 @@ class _Leader:
 
     def __init__(self, count: int) -> None:
         self.queues = Queues()
-        self.machine = SimpleNamespace(queues=self.queues)
+        self.machine = SimpleNamespace(queues=self.queues, prioritized_below=0)
         self.next_offset = Offset(count)
         self.context = SettingsContext(1, CLUSTER_VERSION)
         self.submitted: list[tuple[QueueOp, Any]] = []
@@ -158,15 +159,18 @@ def test_a_breaker_that_opens_and_closes_is_a_line_in_the_leaders_log() -> None:
     assert said(900, 8) == ["open"], "as this leadership found it"
 
 
-async def test_who_waits_no_longer_need_not_see_all_of_a_long_log_that_is_for_later() -> None:
+async def test_who_waits_no_longer_need_not_see_all_of_a_long_log_that_is_for_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     leader: Any = _Leader(3 * ENQUEUE_MAX)
     line = QueueGroupLeader(leader, QueueGroupRecord(7, 1, "workers", QueueSettings()))
     waiter = line.add_call(ReceiveRequest("a", 1, 1_000, 1_000))
     line.end_wait(waiter)
-    for _ in range(2):  # the rules; some of the records
+    for _ in range(3):  # the rules; some of the records; more of them
         line.serve()
         await leader.apply()
         assert not waiter.answer.done()
+    monkeypatch.setattr(group_leader, "PATIENCE_S", 0)
     line.serve()
     assert waiter.answer.result() == (NOTHING, b"")
     assert leader.works, "the next introduction has begun already"
@@ -317,8 +321,8 @@ async def _introduced(settings: QueueSettings) -> int:
 
 async def test_turns_hold_among_more_records_than_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A tenant with a backlog, and another behind it."""
-    monkeypatch.setattr(group_leader, "AHEAD", 100)
-    monkeypatch.setattr(group_leader, "AHEAD_IN_TURNS", 5_000)
+    monkeypatch.setattr(lookahead, "AHEAD", 100)
+    monkeypatch.setattr(lookahead, "AHEAD_MAX", 5_000)
     plain, fair = await _introduced(QueueSettings()), await _introduced(QueueSettings(fair_by="key"))
     assert 100 <= plain < 200
     assert 5_000 <= fair <= 5_000 + _Ready.BATCH
@@ -326,7 +330,7 @@ async def test_turns_hold_among_more_records_than_are_asked_for(monkeypatch: pyt
 
 async def test_what_waits_for_others_of_its_key_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """A key with a long log, whose first record is not done, once took all of it into memory."""
-    monkeypatch.setattr(group_leader, "WAITING_MAX", 1_000)
+    monkeypatch.setattr(lookahead, "WAITING_MAX", 1_000)
     assert 1_000 <= await _introduced(QueueSettings(ordered_by_key=True)) < 1_000 + AHEAD + _Ready.BATCH
 
 

@@ -1,4 +1,4 @@
-"""What operators do with queues: describe groups, look at messages, redrive, seek, resume, cancel, find processed keys.
+"""What operators do with queues: describe groups, look at messages, redrive, purge, seek, resume, cancel, find keys.
 
 Each partition's leader answers for its own partition; a request for several is split, and the answers are merged.
 """
@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from raftmq import status
 from raftmq.broker.deadlines import CALL_MAX_MS, CallContext
-from raftmq.broker.fan_out import Answers, MergeAnswers, complete, is_error, never
+from raftmq.broker.fan_out import Answers, MergeAnswers, answered, complete, is_error, never
 from raftmq.broker.fan_out import partial as partial_answers
 from raftmq.broker.fields import (
     OFFSET_MAX,
@@ -28,9 +28,9 @@ from raftmq.broker.fields import (
 from raftmq.broker.methods import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.broker.queues.groups import QueueGroupMethods
 from raftmq.broker.view import MetadataView
-from raftmq.errors import InvalidArgument, Outcome, RaftmqError, Unimplemented, UnknownQueueGroup
+from raftmq.errors import ClusterTooOld, InvalidArgument, Outcome, RaftmqError, UnknownQueueGroup
 from raftmq.ids import Offset, QueueId
-from raftmq.metadata.features import PARKINGS_NAMED
+from raftmq.metadata.features import PARKINGS_NAMED, SWEEPS
 from raftmq.metadata.image import PartitionRecord
 from raftmq.metadata.queue_groups import QueueGroupRecord
 from raftmq.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Refused, Resume, Seek, Sought
@@ -85,16 +85,16 @@ class QueueAdminMethods:
         return _split(request, wanted, LIMIT_MS, self._merge_described, until=is_error)
 
     async def describe(
-        self, request: queue_pb2.DescribeGroupRequest, _context: CallContext
+        self, request: queue_pb2.DescribeGroupRequest, context: CallContext
     ) -> queue_pb2.DescribeGroupResponse:
         """How many records of a partition are in which state."""
         partition, record, group = await self._leader(request)
-        depth = await group.counted()
+        depth = await group.counted(context.within(LIMIT_MS))
         response = queue_pb2.DescribeGroupResponse(
             header=self._view.header(partition.group), group=self._groups.info(request.topic, record)
         )
         counts = _counts(partition.partition, depth)
-        if depth.counts is not None and record.settings.dead_letter_topic:
+        if depth.counts is not None and record.settings.has_dead_letters:
             counts.unrouted = depth.counts.parked - depth.counts.routed
         response.partitions.append(counts)
         return response
@@ -225,11 +225,23 @@ class QueueAdminMethods:
         self._known_group(request)
         return _split(request, wanted, REDRIVE_LIMIT_MS, self._merge_purged)
 
-    async def purge(self, _request: queue_pb2.PurgeRequest, _context: CallContext) -> queue_pb2.PurgeResponse:
-        raise Unimplemented("this node cannot purge queues")
+    async def purge(self, request: queue_pb2.PurgeRequest, context: CallContext) -> queue_pb2.PurgeResponse:
+        if (version := self._view.cluster.image.cluster_version) < SWEEPS:
+            raise ClusterTooOld(
+                f"this needs cluster version {SWEEPS}, the cluster is at {version}: see 'raftmq cluster upgrade'",
+                metadata={"needed_version": str(SWEEPS), "cluster_version": str(version)},
+            )
+        partition, _, group = await self._leader(request)
+        purged = await group.sweeper.purge(context.within(REDRIVE_LIMIT_MS))
+        return queue_pb2.PurgeResponse(header=self._view.header(partition.group), purged=purged)
 
     def _merge_purged(self, answers: Answers[SubRequest, queue_pb2.PurgeResponse]) -> Message:
-        purged = sum(response.purged for response in complete(answers))
+        try:
+            purged = sum(response.purged for response in complete(answers))
+        except RaftmqError as error:
+            if answered(answers):
+                error.outcome = Outcome.UNKNOWN  # other partitions are purged
+            raise
         return queue_pb2.PurgeResponse(header=self._view.header(), purged=purged)
 
     # -- seek --------------------------------------------------------------------------------------------------------
@@ -447,6 +459,7 @@ def _counts(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
         breaker_opened=counters[QueueCounter.BREAKER_OPENED],
         breaker_trying=depth.is_trying,
         overflowed=counters[QueueCounter.OVERFLOWED],
+        purged=counters[QueueCounter.PURGED],
     )
     if depth.breaker_until_ms is not None and not depth.is_trying:
         counts.breaker_open_until.FromMilliseconds(depth.breaker_until_ms)

@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -131,6 +132,8 @@ class ReceiveMethod:
             return await self._from_any(topic, request, context.narrowed(_limit_ms(request)))
         partition = self._view.partition(topic, request.partition)
         group = await self._group(request, context)
+        if group is None:
+            return queue_pb2.ReceiveResponse(header=self._view.header(partition.group))
         asked = ReceiveRequest(
             request.worker,
             request.max_messages or 1,
@@ -138,28 +141,37 @@ class ReceiveMethod:
             lease_ms_of(request, group.settings.lease_ms),
             context.wait_ms(max_wait_ms(request)),
             request.attempt_id,
+            request.leave,
         )
-        leader = await self._view.queues.group(partition.group, group)
-        if not request.acks:
-            return self._answer(request.partition, await leader.receive(asked), self._view.header(partition.group))
-        tokens = [unpack_token(token) for token in request.acks]
-        acks = SettleRequest(tokens, SettleKind.ACK, context.within(LIMIT_MS))
-        statuses, received = await leader.ack_and_receive(acks, asked)
+        leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
+        statuses = None
+        if request.acks:
+            acks = SettleRequest([unpack_token(token) for token in request.acks], SettleKind.ACK, limit_ms)
+            statuses, received = await leader.ack_and_receive(acks, asked)
+        else:
+            received = await leader.receive(asked)
+            if not (received.deliveries or asked.wait_ms or asked.leaves):
+                # A leader that was deposed without knowing it would say that there is nothing.
+                await self._view.host.barrier(partition.group, limit_ms)
         response = self._answer(request.partition, received, self._view.header(partition.group))
-        response.acked.SetInParent()
-        add_statuses(response.acked, statuses)
+        response.single_active_worker = group.settings.single_active_worker
+        if statuses is not None:
+            response.acked.SetInParent()
+            add_statuses(response.acked, statuses)
         return response
 
-    async def _group(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> QueueGroupRecord:
+    async def _group(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> QueueGroupRecord | None:
+        """Made if it is new; None: it is not, for a worker that leaves."""
         groups = self._view.cluster.queue_groups
         known = groups.known(request.topic, request.group)
-        return known or await groups.ensure(request.topic, request.group, context.within(LIMIT_MS))
+        if known or request.leave:
+            return known
+        return await groups.ensure(request.topic, request.group, context.within(LIMIT_MS))
 
     @staticmethod
     def _answer(partition: int, received: Received, header: Any) -> queue_pb2.ReceiveResponse:
-        response = queue_pb2.ReceiveResponse(
-            header=header, lease=milliseconds(received.lease_ms), waited=milliseconds(received.waited_ms)
-        )
+        lasts, waited = milliseconds(received.lease_ms), milliseconds(received.waited_ms)
+        response = queue_pb2.ReceiveResponse(header=header, lease=lasts, waited=waited, ready=received.ready)
         add, secret = response.messages.add, received.secret
         for lease, offset, record, attempt, failures, wall_ms in received.deliveries:
             add(
@@ -179,7 +191,7 @@ class ReceiveMethod:
         self, topic: TopicRecord, request: queue_pb2.ReceiveRequest, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
         """From the first partition that has messages. Raises an error of the partitions if none answers."""
-        wait_ms = context.wait_ms(max_wait_ms(request))
+        wait_ms = 0 if request.leave else context.wait_ms(max_wait_ms(request))
         if len(self._turns) >= TURNS_MAX:
             self._turns.clear()  # clients may name any number of groups
         turn = self._turns.get((request.topic, request.group), 0)
@@ -252,8 +264,20 @@ def _has_messages(answer: queue_pb2.ReceiveResponse | RaftmqError) -> bool:
     return not isinstance(answer, RaftmqError) and bool(answer.messages)
 
 
-_releases: set[asyncio.Task[None]] = set()
+_background: set[asyncio.Task[None]] = set()
 """The event loop keeps no task alive by itself."""
+
+
+def in_background(work: Callable[[], Awaitable[object]]) -> None:
+    """Do what time would do as well, only later: errors do not matter."""
+
+    async def attempt() -> None:
+        with suppress(RaftmqError):
+            await work()
+
+    task = asyncio.create_task(attempt(), name="queue-release")
+    _background.add(task)
+    task.add_done_callback(_background.discard)
 
 
 def _release_unused(
@@ -264,19 +288,13 @@ def _release_unused(
 
     async def release() -> None:
         context = CallContext.starting(LIMIT_MS, NODE)
-        try:
-            found = await calls.call(METHOD, _ended(request), context) if answer is None else answer
-            if found.messages:
-                unused = queue_pb2.ReleaseRequest(
-                    topic=request.topic, group=request.group, tokens=[message.token for message in found.messages]
-                )
-                await calls.call(RELEASE, unused, context)
-        except RaftmqError:
-            return  # the leases run out by themselves
+        found = await calls.call(METHOD, _ended(request), context) if answer is None else answer
+        if found.messages:
+            unused = queue_pb2.ReleaseRequest(topic=request.topic, group=request.group, undelivered=True)
+            unused.tokens.extend(message.token for message in found.messages)
+            await calls.call(RELEASE, unused, context)
 
-    task = asyncio.create_task(release(), name="queue-release")
-    _releases.add(task)
-    task.add_done_callback(_releases.discard)
+    in_background(release)
 
 
 def _ended(request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveRequest:

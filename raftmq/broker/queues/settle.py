@@ -238,7 +238,8 @@ def _settle_request(request: Request, tokens: Sequence[DeliveryToken], timeout_m
         case queue_pb2.ParkRequest():
             return SettleRequest(tokens, SettleKind.PARK, timeout_ms, reason=request.reason, error=request.error)
         case _:
-            return SettleRequest(tokens, SettleKind.RELEASE, timeout_ms)
+            assert isinstance(request, queue_pb2.ReleaseRequest)
+            return SettleRequest(tokens, SettleKind.RELEASE, timeout_ms, undelivered=request.undelivered)
 
 
 def _delay_ms(request: queue_pb2.RetryRequest) -> int | None:

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raftmq import status
+from raftmq.access.callers import NODE
 from raftmq.broker.deadlines import CALL_MAX_MS, CallContext
 from raftmq.broker.dispatcher import CallDispatcher
 from raftmq.broker.queues import receive
@@ -33,6 +34,7 @@ PUBLISHED_MAX = 64
 PUBLISHED_BYTES_MAX = 16 * 1024 * 1024
 """Of AckAndPublish requests in flight; a single one may be larger."""
 RETRY_MS = 100
+LEAVE_MS = 2_000
 _PUBLISHING = "ack_and_publish"
 _METHODS = {
     _PUBLISHING: "/raftmq.v1.Queue/AckAndPublish",
@@ -64,7 +66,10 @@ async def serve_work(calls: CallDispatcher, stream: Stream) -> None:
     finally:
         pulling.cancel()
         await asyncio.wait({pulling})
-        await worker.settled()
+        try:
+            await worker.settled()
+        finally:
+            worker.give_way()
 
 
 class _Worker:
@@ -79,10 +84,12 @@ class _Worker:
         self._published: dict[asyncio.Task[None], int] = {}
         """AckAndPublish requests in flight, with their sizes."""
         self._sending = asyncio.Lock()
+        self._is_single = False
+        """The group has one active worker."""
 
     async def check(self) -> None:
         """Raises what is wrong with the subscription."""
-        for field in ("attempt_id", "acks"):
+        for field in ("attempt_id", "acks", "leave"):
             if getattr(self._subscription, field):
                 raise InvalidArgument("is for one call, and this is many", field=f"subscription.{field}")
         with _subscription_blamed():
@@ -135,6 +142,14 @@ class _Worker:
         for task in self._published:
             task.cancel()
 
+    def give_way(self) -> None:
+        """The stream has ended: where only one worker is active, the next need not wait for this one."""
+        if self._is_single and self._subscription.worker:
+            request = self._request(0)
+            request.leave = True
+            context = CallContext.starting(LEAVE_MS, NODE)
+            receive.in_background(lambda: self._calls.call(receive.METHOD, request, context))
+
     async def pull(self) -> None:
         """Receive as far as there is credit."""
         while await self._credit.positive():
@@ -145,6 +160,7 @@ class _Worker:
             except QueuePaused as paused:
                 await asyncio.sleep(max(100, paused.retry_after_ms) / 1000)
                 continue
+            self._is_single = answer.single_active_worker
             if answer.messages:
                 size = sum(message.record.ByteSize() for message in answer.messages)
                 self._credit.spend(len(answer.messages), size)

@@ -5,13 +5,14 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Iterator
+from itertools import islice
 from typing import Any, NamedTuple
 
 from raftmq.frozen import frozen
 from raftmq.ids import WallMs
 from raftmq.internal.v1 import queues_pb2
 from raftmq.partition.queues.offset_set import WIDTH as PAGE
-from raftmq.partition.queues.offset_set import OffsetSet
+from raftmq.partition.queues.offset_set import OffsetSet, members
 from raftmq.protobuf import from_message, to_fields
 
 # -- attributes --------------------------------------------------------------------------------------------------------
@@ -178,15 +179,15 @@ class Parked:
         self.changed.add(offset)
         return True
 
-    def unrouted(self, first: int, most: int) -> list[int]:
-        """Up to `most` of those that were not copied yet, from an offset on, ascending."""
+    def unrouted(self, first: int, most: int, without: OffsetSet | None = None) -> list[int]:
+        """Up to `most` of those that were not copied yet, and are not in `without`, from an offset on, ascending."""
         found: list[int] = []
         for page in self.offsets.pages():
-            base = page * PAGE
-            bits = (self.offsets.page(page) & ~self.routed.page(page)) >> max(0, first - base) << max(0, first - base)
-            while bits and len(found) < most:
-                found.append(base + (bits & -bits).bit_length() - 1)
-                bits &= bits - 1
+            before = max(0, first - page * PAGE)
+            bits = self.offsets.page(page) & ~self.routed.page(page) & ~(without.page(page) if without else 0)
+            found += islice(members(page, bits >> before << before), most - len(found))
+            if len(found) == most:
+                break
         return found
 
     def remove(self, offset: int) -> None:

@@ -3,6 +3,9 @@
     local_queues       finds the leader of a partition's queues, or of one group
       └ queue_leader   one partition, one term: requests of a moment become one entry of the log
           ├ group_leader      one group: its calls, who waits, what is granted
+          │   ├ lookahead     records that the group comes to know
+          │   ├ sweeper       records that are too old, too many, or purged
+          │   ├ worker_line   whose turn it is, where only one worker is active
           │   └ peek          looking at records, and redriving parked ones
           ├ pending_receives  calls for messages, and those that may be repeated because their answer was lost
           └ records           decoded once for all workers that receive them

@@ -5,8 +5,9 @@
     records ──enqueue, ahead of demand──> log ──> ready
 
 Calls are served in order of arrival. What is ready is known from the applied state, less what grants in flight may
-take of it. Leaders read the attributes of records (key, priority, times) for the group, because the state machine never
-looks into a batch.
+take of it. A call is served by all that was committed when it arrived (its *horizon*): it is not granted anything while
+a priority may be among unseen records, or a record that is too old or too many among ready ones, and not answered with
+nothing before the group has looked that far. Only a backlog that takes longer than PATIENCE_S is not waited for.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import asyncio
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
-from math import floor
+from math import ceil, floor, inf
 from typing import TYPE_CHECKING
 
 import structlog
@@ -37,7 +38,6 @@ from raftmq.partition.queues import commands
 from raftmq.partition.queues.commands import (
     GRANT_MAX,
     Configure,
-    Enqueue,
     Extended,
     Grant,
     Granted,
@@ -50,12 +50,11 @@ from raftmq.partition.queues.commands import (
 )
 from raftmq.partition.queues.group import QueueCounter, QueueGroup
 from raftmq.partition.queues.records import Processed
-from raftmq.partition.queues.settings import AtEnd
 from raftmq.replica.append import Ack
 from raftmq.replica.partition_leader import AlreadyProcessed
 from raftmq.replica.queues import peek, reserving
+from raftmq.replica.queues.lookahead import Lookahead
 from raftmq.replica.queues.pending_receives import NOTHING, PendingReceive
-from raftmq.replica.queues.records import ENQUEUE_MAX, enqueue_op
 from raftmq.replica.queues.requests import (
     Delivery,
     ExtendRequest,
@@ -67,21 +66,17 @@ from raftmq.replica.queues.requests import (
     by_lease,
 )
 from raftmq.replica.queues.settings import age_of, settings_of
+from raftmq.replica.queues.sweeper import Sweeper
+from raftmq.replica.queues.worker_line import WorkerLine
 
 if TYPE_CHECKING:
     from raftmq.replica.queues.queue_leader import QueueLeader
 
 _log = structlog.get_logger(__name__)
 
-AHEAD = 4_096
-"""Ready records beyond those that are asked for: priorities hold among them."""
-AHEAD_IN_TURNS = 1_048_576
-"""The same where lanes take turns: no lane is to wait behind the many records of another. A record takes some 20 bytes
-on every replica."""
-STEP_AHEAD = 2_048
-"""Records of one enqueue that no call waits for."""
-WAITING_MAX = 1_048_576
-"""A group that has so many records waiting behind others of their key is given no further ones."""
+PATIENCE_S = 3.0
+HELD_MS = 250
+"""A call that waits for an enqueue or a sweep is looked at again after so long at the latest: that may have failed."""
 GRANT_TIMEOUT_MS = 5_000
 """How long a call waits for its grant to be committed, besides its wait for messages."""
 PAUSED_RETRY_MS = 1_000
@@ -95,16 +90,20 @@ class QueueGroupLeader:
     def __init__(self, leader: QueueLeader, record: QueueGroupRecord) -> None:
         self.leader = leader
         self.queue = QueueId(record.id)
-        self._record = record
+        self.record = record
         self._states = leader.machine.queues.groups
         self._pending: deque[PendingReceive] = deque()
+        self._granted: dict[PendingReceive, None] = {}
+        """Calls with a grant in flight."""
         self._granting = 0
-        """Records that grants in flight may take."""
-        self._arriving = 0
-        """Records of an enqueue in flight: grants behind it in the log can have them."""
-        self._is_enqueuing = False
-        self._enqueues = 0
-        """How many have ended."""
+        """Records that these may take."""
+        self.lookahead = Lookahead(self)
+        self.sweeper = Sweeper(self)
+        self._line: WorkerLine | None = None
+        self._is_held = False
+        """The first call that could be served waits for an enqueue or a sweep."""
+        self._told = (0, 0)
+        """How many records had been parked, and the version of the settings, when dead letters were last reported."""
         self._is_configuring = False
         self._breaker: tuple[int, int] | None = None
         """Until when it was open, and how often it had opened, at the last call of ``log_breaker``."""
@@ -116,15 +115,25 @@ class QueueGroupLeader:
         """As applied here; None: the partition does not know the group yet."""
         return self._states.get(self.queue)
 
+    @property
+    def is_watched(self) -> bool:
+        """Whether what time brings is applied on time, and not within a second: somebody may be waiting for it."""
+        settings = self.record.settings
+        return bool(
+            settings.message_ttl_ms or settings.at_expiry == "park" or settings.drops_exactly
+            or settings.has_dead_letters or settings.single_active_worker
+        )  # fmt: skip
+
     def update(self, record: QueueGroupRecord) -> None:
         """Take over the settings of `record`, if they are newer."""
-        if record.version > self._record.version:
-            self._record, self._closed = record, None
+        if record.version > self.record.version:
+            self.record, self._closed = record, None
             if record.settings.paused:
                 self.close(self._paused())
+            self.leader.wake()
 
     def _paused(self) -> QueuePaused:
-        return QueuePaused(f"group {self._record.name} is paused", field="group", retry_after_ms=PAUSED_RETRY_MS)
+        return QueuePaused(f"group {self.record.name} is paused", field="group", retry_after_ms=PAUSED_RETRY_MS)
 
     # -- receive -----------------------------------------------------------------------------------------------------
 
@@ -134,11 +143,14 @@ class QueueGroupLeader:
         A caller that is cancelled releases what it was about to get. A repeated call (``request.attempt_id``) gets the
         messages of the first one, or waits in its place. Raises QueuePaused.
         """
+        if request.leaves:
+            self._leave(request.worker)
+            return Received(b"", 0, 0, [], self._ready())
         loop, retries = asyncio.get_running_loop(), self.leader.receive_retries
         arrived = loop.time()
         pending = retries.repeat(self.queue, request.attempt_id) if request.attempt_id else None
         if pending is None:
-            if self._record.settings.paused:
+            if self.record.settings.paused:
                 raise self._paused()
             pending = self.add_call(request)
             if request.attempt_id:
@@ -161,7 +173,21 @@ class QueueGroupLeader:
                 timer.cancel()
         waited_ms = floor((pending.proposed - arrived) * 1000)  # below 0: the lease is older than this call
         lease_ms = max(0, pending.request.lease_ms + min(0, waited_ms))
-        return Received(secret, lease_ms, max(0, waited_ms), deliveries)
+        return Received(secret, lease_ms, max(0, waited_ms), deliveries, self._ready())
+
+    def _ready(self) -> int:
+        state = self.state
+        return 0 if state is None else state.ready + self.leader.next_offset - state.frontier
+
+    def _leave(self, worker: str) -> None:
+        """The calls of a worker end with nothing, also those with a grant in flight, and it loses its place."""
+        for call in [*self._pending, *self._granted]:
+            if call.request.worker == worker and not call.is_abandoned:
+                self._abandon(call)
+                call.answer.set_result((NOTHING, b""))
+        if (line := self._update_line()) is not None:
+            line.leave(worker)
+        self.leader.wake()
 
     async def ack_and_receive(self, acks: SettleRequest, request: ReceiveRequest) -> tuple[list[Status], Received]:
         """Both, as one entry of the log if there are messages: the two are proposed in the same pass. If the first
@@ -174,15 +200,16 @@ class QueueGroupLeader:
 
     def add_call(self, request: ReceiveRequest) -> PendingReceive:
         """Let a call wait behind those that are pending."""
-        loop = asyncio.get_running_loop()
-        pending = PendingReceive(request, loop.create_future(), loop.time())
+        loop, leader = asyncio.get_running_loop(), self.leader
+        now = loop.time()
+        pending = PendingReceive(request, loop.create_future(), now, leader.next_offset, leader.stamp()[1], now)
         self._pending.append(pending)
         self.leader.wake()
         return pending
 
     def end_wait(self, pending: PendingReceive) -> None:
         """The call gets what is in flight for it, or nothing."""
-        pending.is_due, pending.due_after = True, self._enqueues + 1
+        pending.is_due = True
         self.leader.wake()
 
     def end_waits(self) -> None:
@@ -195,6 +222,7 @@ class QueueGroupLeader:
         answer = pending.answer
         if pending in self._pending:
             self._pending.remove(pending)
+            self.leader.wake()
         elif answer.done() and not answer.cancelled() and answer.exception() is None:
             granted, secret = answer.result()
             self._release(granted, secret, granted.offsets)
@@ -235,8 +263,10 @@ class QueueGroupLeader:
         return deliveries
 
     def _release(self, granted: Granted, secret: bytes, offsets: Sequence[int]) -> None:
+        """Give back what no caller has got."""
         if offsets:
-            self._submit(Settle(self.queue, granted.lease, secret, SettleKind.RELEASE, list(offsets)))
+            op = Settle(self.queue, granted.lease, secret, SettleKind.RELEASE, list(offsets))
+            self._submit(replace(op, undelivered=self.leader.settings_context().has_sweeps))
 
     def _submit(self, op: QueueOp) -> None:
         self.leader.submit(op, lambda _: None)
@@ -246,30 +276,13 @@ class QueueGroupLeader:
     async def settle(self, request: SettleRequest) -> list[Status]:
         """What became of each message."""
         tokens, leases = request.tokens, by_lease(request.tokens)
+        if request.undelivered and not self.leader.settings_context().has_sweeps:
+            request = replace(request, undelivered=False)
         answers = await self.leader.execute_all(request.ops(self.queue, leases), request.timeout_ms)
         statuses = reserving.statuses_of(len(tokens), leases, answers)
-        if Status.DUPLICATE in statuses:
-            self._repeat_answers(request, statuses)
+        if Status.DUPLICATE in statuses and self.state is not None:
+            reserving.repeat_answers(self.state, request, statuses)
         return statuses
-
-    def _repeat_answers(self, request: SettleRequest, statuses: list[Status]) -> None:
-        """A repeated request gets the answer of the first one: that the work had been done before under another
-        message, or that this retry was the last one."""
-        state = self.state
-        if state is None:
-            return
-        for position, (token, status) in enumerate(zip(request.tokens, statuses, strict=True)):
-            if status is not Status.DUPLICATE:
-                continue
-            if request.processed_keys:
-                known = state.processed.get(request.processed_keys[position])
-                if known is not None and known.offset != token.offset:
-                    statuses[position] = Status.ALREADY_PROCESSED
-            elif request.kind is SettleKind.RETRY:
-                if token.offset in state.parked.offsets:
-                    statuses[position] = Status.PARKED
-                elif state.settings.at_end is AtEnd.DROP and token.offset not in state.open:
-                    statuses[position] = Status.DROPPED
 
     async def extend(self, request: ExtendRequest) -> tuple[list[Status], int | None]:
         """A status for each message, and for how many milliseconds from now the shortest of the extended leases lasts;
@@ -360,7 +373,7 @@ class QueueGroupLeader:
             raise OffsetOutOfRange(f"there is no record at offset {offset}", field="offset")
         if offset >= leader.next_offset:
             raise NotReady(f"a transaction is open that began before offset {offset}", field="offset")
-        await self.enqueue_through(offset, timeout_ms)
+        await self.lookahead.through(offset, timeout_ms)
         (answer,) = await leader.execute_all([commands.Cancel(self.queue, offset)], timeout_ms)
         if not isinstance(answer, Refused):
             return True
@@ -372,57 +385,92 @@ class QueueGroupLeader:
     # -- serving pending calls ---------------------------------------------------------------------------------------
 
     def serve(self) -> None:
-        """Propose what pending calls can get now."""
-        if not self._pending:
-            return
-        self.configure()
-        state = self.state
+        """Propose what pending calls can get now, and then what is due without them."""
+        state, self._is_held = self.state, False
+        if self._pending:
+            self.configure()
+            self._update_line()
+            if state is not None and (calls := self._served()):
+                wanted = sum(pending.request.messages for pending in calls)
+                urgent = self.sweeper.urgent_below(state)
+                self.lookahead.for_calls(state, wanted, urgent)
+                self._grant_ready(state, calls, wanted, urgent)
+            self._answer_due(state)
+        self._update_line()
         if state is not None:
-            wanted = sum(pending.request.messages for pending in self._pending)
-            self._enqueue_ahead(state, wanted)
-            self._grant_ready(state, wanted)
-        self._answer_due()
+            self.sweeper.tend(state)
+            self._report_parked(state)
 
-    def _enqueue_ahead(self, state: QueueGroup, wanted: int) -> None:
-        if self._is_enqueuing or state.frontier >= self.leader.next_offset:
-            return
-        missing = wanted + AHEAD - state.ready
-        if missing <= 0 and state.settings.is_fair:
-            missing = min(wanted + AHEAD_IN_TURNS - state.ready, STEP_AHEAD)
-        if min(missing, WAITING_MAX - len(state.waiting)) > 0:
-            self._is_enqueuing = True
-            self.leader.spawn(self._enqueue(Offset(state.frontier), missing))
+    def _update_line(self) -> WorkerLine | None:
+        state = self.state
+        if state is None or not self.record.settings.single_active_worker:
+            self._line = None
+            return None
+        self._line = self._line or WorkerLine(state.leases)
+        calling = [call.request.worker for call in (*self._granted, *self._pending) if not call.is_abandoned]
+        self._line.update(calling, state.leases, asyncio.get_running_loop().time())
+        return self._line
 
-    def _grant_ready(self, state: QueueGroup, wanted: int) -> None:
+    def _is_served(self, call: PendingReceive) -> bool:
+        return self._line is None or call.request.worker == self._line.active
+
+    def _served(self) -> list[PendingReceive]:
+        """The pending calls that may get messages."""
+        return list(self._pending) if self._line is None else list(filter(self._is_served, self._pending))
+
+    def _grant_ready(self, state: QueueGroup, calls: Sequence[PendingReceive], wanted: int, urgent: int) -> None:
         """Several calls share what is ready: the first one would take all of it. A single call gets what is ready when
-        its grant is applied."""
+        its grant is applied. `urgent`: see ``Sweeper.urgent_below``."""
         tick, wall_ms = self.leader.stamp()
-        left = state.grantable(tick) + self._arriving - self._granting
+        left = state.grantable(tick) + self.lookahead.arriving - self._granting
         if left <= 0 and not self._granting and due_in_ms(state, tick, wall_ms) == 0:
             left = wanted  # records that are due now are ready when the grants are applied
-        share = -(-left // len(self._pending)) if len(self._pending) > 1 else GRANT_MAX
-        while self._pending and left > 0:
-            pending = self._pending.popleft()
+        share = -(-left // len(calls)) if len(calls) > 1 else GRANT_MAX
+        for pending in calls:
+            if left <= 0:
+                return
+            # What is being read goes along, if the call has room for it: one entry, and one answer, for both.
+            needed = pending.horizon if self.lookahead.is_reading and left < pending.request.messages else urgent
+            is_early = self.lookahead.covered(state) < min(needed, pending.horizon) and _is_patient(pending)
+            if is_early or self.sweeper.holds_back(state, pending):
+                self._is_held = True
+                return
             fitting = max(1, pending.request.bytes // self.leader.records.mean_bytes)
             count = min(pending.request.messages, fitting, share, GRANT_MAX)
             left -= count
+            self._pending.remove(pending)
+            self.sweeper.before_grant(state, pending)
             self._grant(pending, count)
 
-    def _answer_due(self) -> None:
+    def _answer_due(self, state: QueueGroup | None) -> None:
         """End calls whose time to wait is over, and for which nothing is in flight."""
-        is_idle = not self._is_enqueuing and not self._is_configuring
-        for pending in [
-            call for call in self._pending if call.is_due and (is_idle or self._enqueues >= call.due_after)
-        ]:
+        for pending in [call for call in self._pending if call.is_due and not self._may_get_some(state, call)]:
             self._pending.remove(pending)
             pending.answer.set_result((NOTHING, b""))
+
+    def _may_get_some(self, state: QueueGroup | None, call: PendingReceive) -> bool:
+        if state is None or self._is_configuring:
+            return self._is_configuring
+        is_looking = self.lookahead.is_busy and state.frontier < call.horizon
+        is_open = is_looking or self._is_held or bool(self._granting and state.ready)
+        return is_open and self._is_served(call) and _is_patient(call)
+
+    def _report_parked(self, state: QueueGroup) -> None:
+        """Say that there are dead letters to be sent, once for each time that more are parked."""
+        told = state.counters[QueueCounter.PARKED], self.record.version
+        if told != self._told:
+            self._told = told
+            if state.parked.offsets and self.record.settings.has_dead_letters:
+                self.leader.on_parked(self.leader.partition, self.queue)
 
     def _grant(self, pending: PendingReceive, count: int) -> None:
         secret = self.leader.entropy(commands.SECRET_BYTES)
         self._granting += count
+        self._granted[pending] = None
 
         def done(answer: QueueAnswer | RaftmqError) -> None:
             self._granting -= count
+            del self._granted[pending]
             if isinstance(answer, RaftmqError):
                 _fail(pending, answer)
             elif isinstance(answer, Granted) and answer.offsets:
@@ -442,87 +490,55 @@ class QueueGroupLeader:
     def close(self, error: RaftmqError) -> None:
         """Fail pending calls with `error`, and those with a grant in flight if they get nothing by it."""
         self._closed = error
-        self._fail_pending(error)
+        self.fail_pending(error)
 
-    def _fail_pending(self, error: RaftmqError) -> None:
+    def fail_pending(self, error: RaftmqError) -> None:
         pending, self._pending = self._pending, deque()
         for call in pending:
             _fail(call, error.copy())
 
     def due_in_ms(self) -> int | None:
-        """When time alone makes a record ready for a pending call; None: never, or no call is pending."""
+        """When time alone gives ``serve`` something to do; None: never."""
         state = self.state
-        if not self._pending or state is None or self._granting:
+        if state is None:
             return None
-        return due_in_ms(state, *self.leader.stamp())
+        waits = [self.sweeper.due_in_ms(state)]
+        if self._pending:
+            now = asyncio.get_running_loop().time()
+            if self._is_held:
+                waits.append(HELD_MS)
+            elif not self._granting and any(map(self._is_served, self._pending)):
+                waits.append(due_in_ms(state, *self.leader.stamp()))
+            if self._line is not None and self._line.changes_at < inf:
+                waits.append(ceil((self._line.changes_at - now) * 1000))
+        return min((wait for wait in waits if wait is not None), default=None)
 
     # -- what the partition has to know ------------------------------------------------------------------------------
 
     def configure(self) -> None:
         """Propose the group's settings to the partition, if it does not have the newest."""
         state = self.state
-        newest = age_of(self._record, self.leader.settings_context())
+        newest = age_of(self.record, self.leader.settings_context())
         if self._is_configuring or (state is not None and state.settings.age >= newest):
             return
         self._is_configuring = True
 
         def done(answer: QueueAnswer | RaftmqError) -> None:
             self._is_configuring = False
-            self._fail_if_refused(answer)
+            self.fail_if_refused(answer)
 
-        self.leader.submit(self._configure_op(), done)
+        self.leader.submit(self.configure_op(), done)
 
-    def _configure_op(self) -> Configure:
-        settings = settings_of(self._record, self.leader.settings_context())
-        is_latest = self._record.settings.start == "latest" and self.leader.partition < self._record.added_from
+    def configure_op(self) -> Configure:
+        settings = settings_of(self.record, self.leader.settings_context())
+        is_latest = self.record.settings.start == "latest" and self.leader.partition < self.record.added_from
         return Configure(self.queue, settings, self.leader.next_offset if is_latest else Offset(0))
 
-    def _fail_if_refused(self, answer: QueueAnswer | RaftmqError) -> None:
+    def fail_if_refused(self, answer: QueueAnswer | RaftmqError) -> None:
         """What pending calls need first cannot be proposed now: their clients repeat them. Proposed again from here, it
         would be refused in every pass of the event loop while leadership is being handed over."""
         if isinstance(answer, RaftmqError) and answer.outcome is Outcome.NOT_APPLIED:
-            self._fail_pending(answer)
-
-    async def _enqueue(self, first: Offset, count: int) -> None:
-        """Make the records from the group's frontier on known to it."""
-        try:
-            op = await self._enqueue_op(first, count)
-        except RaftmqError as error:
-            self._is_enqueuing = False
-            state = self.state
-            if state is not None and state.frontier != first:
-                self.leader.wake()  # the log was trimmed meanwhile: other records come next now
-            else:
-                self._fail_pending(error)
-            return
-
-        def done(answer: QueueAnswer | RaftmqError) -> None:
-            self._is_enqueuing = False
-            self._enqueues += 1
-            self._arriving = 0
-            self._fail_if_refused(answer)
-
-        self._arriving = op.next - first - len(op.options)
-        self.leader.submit(op, done)
-
-    async def _enqueue_op(self, first: Offset, count: int) -> Enqueue:
-        count = min(count, ENQUEUE_MAX)
-        batches = await self.leader.records.batches(first, min(Offset(first + count), self.leader.next_offset))
-        return enqueue_op(self.queue, self._record.settings, first, batches)
-
-    async def enqueue_through(self, offset: Offset, timeout_ms: int) -> None:
-        """Return when the group knows the record at `offset`, which is visible. Raises DeadlineExceeded."""
-        try:
-            async with asyncio.timeout(timeout_ms / 1000):
-                while (state := self.state) is None or state.frontier <= offset:
-                    if state is None:
-                        await self.leader.execute(self._configure_op())
-                        continue
-                    first = Offset(state.frontier)
-                    await self.leader.execute(await self._enqueue_op(first, offset + 1 - first))
-        except TimeoutError:
-            detail = "the group did not come to know the record in time"
-            raise DeadlineExceeded(detail, outcome=Outcome.NOT_APPLIED) from None
+            self.fail_pending(answer)
 
     def log_breaker(self) -> None:
         """To be called regularly: log that the circuit breaker has opened or closed since the last call, or that it is
@@ -533,7 +549,7 @@ class QueueGroupLeader:
         until, count = state.breaker_until, state.counters[QueueCounter.BREAKER_OPENED]
         until_before, count_before = self._breaker or (0, count)
         self._breaker = (until, count)
-        fields = {"group": self.leader.partition, "term": self.leader.term, "queue": self._record.name}
+        fields = {"group": self.leader.partition, "term": self.leader.term, "queue": self.record.name}
         if count > count_before or (until and until != until_before):
             for_ms = max(0, until - self.leader.stamp()[0])
             _log.warning("circuit breaker open", **fields, failures=state.breaker.failures, for_ms=for_ms)
@@ -557,6 +573,10 @@ def due_in_ms(state: QueueGroup, tick: int, wall_ms: int) -> int | None:
         _until(state.next_tick(), tick), _until(state.next_wall(), wall_ms), _until(state.grantable_from(tick), tick)
     )  # fmt: skip
     return min((wait for wait in waits if wait is not None), default=None)
+
+
+def _is_patient(call: PendingReceive) -> bool:
+    return asyncio.get_running_loop().time() < call.arrived + PATIENCE_S
 
 
 def _until(at: int | None, now: int) -> int | None:

@@ -10,7 +10,7 @@ from raftmq.metadata.queue_groups import QueueGroupRecord
 from raftmq.ports import Clock
 from raftmq.replica.local_partitions import LocalPartitions
 from raftmq.replica.queues.group_leader import QueueGroupLeader
-from raftmq.replica.queues.queue_leader import QueueLeader
+from raftmq.replica.queues.queue_leader import OnParked, QueueLeader
 from raftmq.replica.queues.records import CACHE_BYTES, RecordCache
 from raftmq.replica.queues.settings import SettingsContext
 from raftmq.replica.reading import led, until_serving
@@ -40,6 +40,8 @@ class LocalQueues:
         self._settings_context = settings_context
         self._cache = RecordCache(cache_bytes)
         self._leaders: dict[GroupId, QueueLeader] = {}
+        self.on_parked: OnParked = lambda *_: None
+        """To be set before the first call."""
 
     @property
     def leaders(self) -> Mapping[GroupId, QueueLeader]:
@@ -60,7 +62,7 @@ class LocalQueues:
                 leader.close()
             leader = self._leaders[partition] = QueueLeader(
                 replica, self._partitions, self.clock, self._cache, self._entropy,
-                partial(self._settings_context, partition),
+                partial(self._settings_context, partition), self.on_parked,
             )  # fmt: skip
         return leader
 

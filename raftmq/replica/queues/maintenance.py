@@ -1,6 +1,7 @@
 """What leaders do for the queues of their partitions every second, whether a worker calls or not.
 
-groups      new, altered and deleted groups are made known to the partition
+groups      new, altered and deleted groups are made known to the partition: at once where the change, or the
+            beginning of the leadership, is noticed
 time        leases end and records become due although no worker asks for messages
 overflow    groups that are too deep lose records, if their settings say so
 holding     records that a trim would take from a queue are held beside the log first
@@ -16,19 +17,20 @@ import structlog
 from raftmq.errors import RaftmqError
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId, Offset, QueueId, Term
+from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.queue_groups import QueueGroupRecord
-from raftmq.partition import commands
 from raftmq.partition.machine import PartitionMachine
 from raftmq.partition.queues.commands import Drop, Hold, Overflowed
 from raftmq.partition.queues.group import Now
 from raftmq.raft.errors import RaftRefusal
 from raftmq.replica.depth import QueueGroupDepth, rooms
-from raftmq.replica.log import Extents, Proposal
+from raftmq.replica.log import Extents
 from raftmq.replica.manager import ReplicaManager
-from raftmq.replica.queues.group_leader import WAITING_MAX
 from raftmq.replica.queues.local_queues import LocalQueues
-from raftmq.replica.queues.queue_leader import QueueLeader
+from raftmq.replica.queues.lookahead import WAITING_MAX
+from raftmq.replica.queues.queue_leader import QueueLeader, tick_draft
 from raftmq.replica.queues.records import pack_held
+from raftmq.replica.replica import Replica
 
 _log = structlog.get_logger(__name__)
 
@@ -89,13 +91,35 @@ class QueueMaintenance:
 
     def run_once(self) -> None:
         """Only for partitions that have queues or should have some: others cost nothing."""
-        replicas, log_maintenance = self._replicas, self._replicas.maintenance
-        for partition in sorted(replicas.led.keys() & {*log_maintenance.queued, *self._with_groups()}):
-            replica = replicas.led[partition]
-            if replica.can_serve() and isinstance(replica.machine, PartitionMachine):
-                self._maintain(partition, replica.machine, replica.extents)
-                if not replica.machine.queues:
-                    log_maintenance.has_no_queues(partition)
+        replicas = self._replicas
+        for partition in sorted(replicas.led.keys() & {*replicas.maintenance.queued, *self._with_groups()}):
+            self._look_at(partition)
+
+    def follow(self, before: MetadataImage, image: MetadataImage) -> None:
+        """The metadata has changed: new and altered groups do not wait for the next run."""
+        if image.queue_groups is before.queue_groups:
+            return
+        former = before.queue_groups.get
+        changed = {group.topic_id for number, group in image.queue_groups.items() if former(number) is not group}
+        for topic in image.topics.values() if changed else ():
+            for partition in topic.partitions if topic.topic_id in changed else ():
+                self._look_at(partition.group)
+
+    def leadership_began(self, replica: Replica) -> None:
+        """Nor do the groups of a partition that is led here from now on."""
+
+        def serves(_is_leader: bool) -> None:
+            asyncio.get_running_loop().call_soon(self._look_at, replica.id)  # not inside the pump
+
+        if isinstance(replica.machine, PartitionMachine):
+            self._replicas.barriers.when_serving(replica, serves)
+
+    def _look_at(self, partition: GroupId) -> None:
+        replica = self._replicas.led.get(partition)
+        if replica is not None and replica.can_serve() and isinstance(replica.machine, PartitionMachine):
+            self._maintain(partition, replica.machine, replica.extents)
+            if not replica.machine.queues:
+                self._replicas.maintenance.has_no_queues(partition)
 
     def _maintain(self, partition: GroupId, machine: PartitionMachine, extents: Extents) -> None:
         topic = self._groups_of(partition)
@@ -137,9 +161,8 @@ class QueueMaintenance:
             self._ticking.discard(partition)
             asyncio.get_running_loop().call_soon(self._tick_again, partition, leader)
 
-        draft = Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand()), stamp=stamp)
         try:
-            replica.propose_command(draft, applied)
+            replica.propose_command(tick_draft(stamp), applied)
         except RaftRefusal:
             return  # the next run will do
         self._ticking.add(partition)
@@ -180,7 +203,7 @@ class QueueMaintenance:
                 below = op.below if op is not None else end if room.chooses else 0
                 if room.state.frontier < below:
                     through = Offset(min(room.state.frontier + ENQUEUE_STEP, below) - 1)
-                    await leader.group(record).enqueue_through(through, STEP_TIMEOUT_MS)
+                    await leader.group(record).lookahead.through(through, STEP_TIMEOUT_MS)
                     continue
                 answer = None if op is None else await leader.execute(op)
                 if not isinstance(answer, Overflowed) or not answer.records:
@@ -231,7 +254,7 @@ class QueueMaintenance:
         for record in () if topic is None else topic.groups:
             group = leader.group(record)
             if group.state is not None and group.state.frontier < below:
-                await group.enqueue_through(Offset(below - 1), STEP_TIMEOUT_MS)
+                await group.lookahead.through(Offset(below - 1), STEP_TIMEOUT_MS)
 
     async def _hold_ops(self, partition: GroupId, leader: QueueLeader, pinned: Sequence[Offset]) -> list[Hold]:
         """What holds these records, up to the first that does not fit or cannot be read: the log is trimmed no

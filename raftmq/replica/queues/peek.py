@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from heapq import merge
 from itertools import islice
@@ -16,7 +15,8 @@ from raftmq.ids import Offset
 from raftmq.partition.queues.commands import Redrive, Redriven, Routed
 from raftmq.partition.queues.group import QueueGroup, RecordState
 from raftmq.partition.queues.leases import Lease
-from raftmq.replica.queues.records import ENQUEUE_MAX
+from raftmq.partition.queues.offset_set import OffsetSet
+from raftmq.replica.queues.records import ENQUEUE_MAX, DecodedBatch
 from raftmq.replica.queues.requests import GroupDepth
 from raftmq.v1 import types_pb2
 
@@ -26,7 +26,6 @@ if TYPE_CHECKING:
 PEEK_BYTES = 1024 * 1024
 """Of the records of one answer, softly."""
 ENQUEUE_TIMEOUT_MS = 5_000
-COUNT_TIMEOUT_MS = 1_000
 REDRIVE_STEP = 1_000
 """Records of one entry."""
 SCAN_STEP = 2_000
@@ -74,6 +73,8 @@ class PeekRequest:
     """At most."""
     unrouted: bool = False
     """Only parked records that are not in the dead-letter topic yet."""
+    without: OffsetSet | None = None
+    """Of those, none of these."""
 
 
 @frozen
@@ -127,14 +128,11 @@ class RedriveCount:
 # -- peek --------------------------------------------------------------------------------------------------------------
 
 
-async def counted(group: QueueGroupLeader) -> GroupDepth:
-    """``QueueGroupLeader.depth`` for people. Where there were transactions, the group comes to know what lies before it
-    first, as far as one step takes: their ends, and what was aborted, would count as messages that are unseen."""
-    leader, state = group.leader, group.state
-    began, end = leader.machine.transactions.began, leader.next_offset
-    if state is not None and began is not None and began < end and state.frontier < end:
-        with suppress(RaftmqError):
-            await group.enqueue_through(Offset(min(end, state.frontier + ENQUEUE_MAX) - 1), COUNT_TIMEOUT_MS)
+async def counted(group: QueueGroupLeader, timeout_ms: int) -> GroupDepth:
+    """``QueueGroupLeader.depth`` for people: it covers all that was acknowledged before the call, and all that was due.
+    Raises NotLeader, DeadlineExceeded."""
+    await group.leader.partitions.barrier(group.leader.partition, timeout_ms)
+    await group.sweeper.catch_up()
     return group.depth()
 
 
@@ -149,12 +147,12 @@ async def peek(group: QueueGroupLeader, request: PeekRequest) -> tuple[list[Peek
     if state is None:
         return [], None
     if request.unrouted:
-        offsets = state.parked.unrouted(request.offset, most + 1)
+        offsets = state.parked.unrouted(request.offset, most + 1, request.without)
     else:
         offsets = offsets_in(state, request.state, request.offset, most + 1)
     may_have_unknown = request.state in (RecordState.READY, RecordState.DELAYED)
     if may_have_unknown and state.frontier < end and len(offsets) <= most:
-        await group.enqueue_through(Offset(min(end, state.frontier + ENQUEUE_MAX) - 1), ENQUEUE_TIMEOUT_MS)
+        await group.lookahead.through(Offset(min(end, state.frontier + ENQUEUE_MAX) - 1), ENQUEUE_TIMEOUT_MS)
         state = group.state or state  # a seek replaces it
         offsets = offsets_in(state, request.state, request.offset, most + 1)
     found = await _with_records(group, describe(state, request.state, offsets[:most], leader.stamp()))
@@ -174,8 +172,10 @@ def routed(group: QueueGroupLeader, most: int) -> list[Peeked]:
 async def _with_records(group: QueueGroupLeader, peeked: list[Peeked]) -> list[Peeked]:
     """`peeked` with the records themselves, where they can be read: the first, and as many as fit into PEEK_BYTES."""
     size, records = 0, group.leader.records
+    batch: DecodedBatch | RaftmqError | None = None
     for position, message in enumerate(peeked):
-        batch = await records.attempt(Offset(message.offset))
+        if not isinstance(batch, DecodedBatch) or message.offset >= batch.next_offset:
+            batch = await records.attempt(Offset(message.offset))
         if not isinstance(batch, RaftmqError) and batch.is_readable:
             message.record = batch.records[message.offset - batch.base_offset]
             message.append_time_ms = batch.wall_ms

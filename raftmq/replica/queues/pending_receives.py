@@ -29,11 +29,14 @@ class PendingReceive:
     """The lease and its secret. Replaced when the client repeats the call."""
     proposed: float
     """When its lease was proposed, by the loop's clock."""
+    horizon: int
+    """The end of what was visible in the partition when it arrived."""
+    wall_ms: int
+    """When that was, by the partition's wall stamp ..."""
+    arrived: float
+    """... and by the loop's clock."""
     is_due: bool = False
     """Its time to wait is over: it gets what is in flight for it, or nothing."""
-    due_after: int = 0
-    """A call that is due is answered after this many enqueues of the group, though the next one is in flight: a long
-    log of which nothing is ready would keep it waiting."""
     is_abandoned: bool = False
     """The caller has gone: a lease that it still gets is released."""
 

@@ -27,7 +27,7 @@ from raftmq.errors import (
     RaftmqError,
     UnknownQueueGroup,
 )
-from raftmq.ids import Offset, QueueId, Tick
+from raftmq.ids import GroupId, Offset, QueueId, Tick
 from raftmq.metadata.queue_groups import QueueGroupRecord
 from raftmq.partition import commands
 from raftmq.partition.machine import PartitionMachine
@@ -36,7 +36,7 @@ from raftmq.partition.transactions import is_seen
 from raftmq.ports import BatchRow, Clock
 from raftmq.raft import errors as raft
 from raftmq.replica.local_partitions import LocalPartitions
-from raftmq.replica.log import Proposal
+from raftmq.replica.log import Extents, Proposal
 from raftmq.replica.partition_leader import OVERLOAD_RETRY_MS, AlreadyProcessed, PartitionLeader
 from raftmq.replica.queues.group_leader import QueueGroupLeader
 from raftmq.replica.queues.pending_receives import ReceiveRetries
@@ -69,6 +69,13 @@ class Submitted(NamedTuple):
 
 IdleCallback = Callable[[RaftmqError | None], None]
 """Called once: with None while no entry is in flight, or with the error that says why that will not be."""
+OnParked = Callable[[GroupId, QueueId], None]
+"""Called with a partition and a group that has dead letters to be sent there."""
+
+
+def tick_draft(stamp: tuple[int, int]) -> Proposal:
+    """An entry that only lets time pass."""
+    return Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand()), stamp=stamp)
 
 
 def log_tick_now(replica: Replica, machine: PartitionMachine, clock: Clock) -> int:
@@ -87,6 +94,7 @@ class QueueLeader:
         cache: RecordCache,
         entropy: Callable[[int], bytes],
         settings_context: Callable[[], SettingsContext],
+        on_parked: OnParked,
     ) -> None:
         machine = replica.machine
         assert isinstance(machine, PartitionMachine)
@@ -99,6 +107,7 @@ class QueueLeader:
         self.clock = clock
         self.entropy = entropy
         self.settings_context = settings_context
+        self.on_parked = on_parked
         self.is_closed = False
         self._replica = replica
         self._barriers = partitions.replicas.barriers
@@ -124,6 +133,7 @@ class QueueLeader:
         group = self._groups.get(queue)
         if group is None:
             group = self._groups[queue] = QueueGroupLeader(self, record)
+            self.wake()
         group.update(record)
         return group
 
@@ -165,6 +175,11 @@ class QueueLeader:
         if errors:
             raise _error_of_all(errors, is_partial=len(errors) < len(answers))
         return [answer for answer in answers if not isinstance(answer, BaseException)]
+
+    async def pass_time(self, timeout_ms: int) -> None:
+        """Return when an entry of this moment is applied. Raises as ``execute_all``."""
+        await self.partitions.command(self.partition, tick_draft(self.stamp()), timeout_ms)
+        self.wake()
 
     # -- exclusive appends -------------------------------------------------------------------------------------------
 
@@ -308,7 +323,7 @@ class QueueLeader:
     # -- waiting -----------------------------------------------------------------------------------------------------
 
     def _wait(self) -> None:
-        """Wake again for new records, or when time makes some ready. The end of the leadership is noticed so, too."""
+        """Wake again for new records, or when time brings something. The end of the leadership is noticed so, too."""
         if self._watch is None:
             self._watch = self._barriers.watch(self._replica, self.next_offset, self._on_records)
         if self._timer is not None:
@@ -344,11 +359,16 @@ class QueueLeader:
             callback(_leadership_over())
         for group in self._groups.values():
             group.close(_leadership_over())
+            group.lookahead.end(_leadership_over())
 
     def end_waits(self) -> None:
         """See ``LocalQueues.end_waits``."""
         for group in self._groups.values():
             group.end_waits()
+
+    @property
+    def extents(self) -> Extents:
+        return self._replica.extents
 
     @property
     def next_offset(self) -> Offset:

@@ -231,6 +231,11 @@ def pack_held(batch: DecodedBatch, offset: Offset) -> bytes:
     return _WALL.pack(batch.wall_ms | mark) + batch.records[offset - batch.base_offset].SerializeToString()
 
 
+def held_wall_ms(held: bytes) -> int:
+    """When a held record was appended."""
+    return int(_WALL.unpack_from(held)[0]) & ~_UNREADABLE
+
+
 def unpack_held(offset: Offset, held: bytes) -> DecodedBatch:
     """A held record, as a batch of its own."""
     record = types_pb2.Record.FromString(held[_WALL.size :])

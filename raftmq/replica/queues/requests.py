@@ -31,6 +31,8 @@ class ReceiveRequest:
     """How long to wait where no message is ready."""
     attempt_id: str = ""
     """A repeated call under the same id gets the same messages, if the first answer was lost. Empty: no repetition."""
+    leaves: bool = False
+    """The worker is gone: it takes nothing, by this call or by those that wait."""
 
 
 class Delivery(NamedTuple):
@@ -56,6 +58,8 @@ class Received:
     waited_ms: int
     """How long the call waited before the lease was proposed."""
     deliveries: list[Delivery]
+    ready: int = 0
+    """Messages that are left, unseen ones included."""
 
 
 # -- settle ------------------------------------------------------------------------------------------------------------
@@ -88,6 +92,8 @@ class SettleRequest:
     """Of RETRY and PARK: what went wrong, for operators."""
     processed_keys: Sequence[bytes] = ()
     """Of ACK: one for each message, remembered in the same step; empty: none."""
+    undelivered: bool = False
+    """Of RELEASE: nobody has seen them."""
 
     def ops(self, queue: QueueId, leases: Leases) -> list[Settle]:
         """One op for each of `leases`, which are those of its tokens."""
@@ -96,6 +102,7 @@ class SettleRequest:
             Settle(
                 queue, LeaseId(lease), secret, self.kind, [self.tokens[position].offset for position in positions],
                 self.delay_ms, self.reason, self.error, [keys[position] for position in positions] if keys else (),
+                self.undelivered,
             )
             for (lease, secret), positions in leases.items()
         ]  # fmt: skip

@@ -1,4 +1,5 @@
-"""Acknowledging messages in transactions: they are reserved for the end, which decides in the same log."""
+"""Acknowledging messages in transactions: they are reserved for the end, which decides in the same log. And what
+became of each message of a request."""
 
 from __future__ import annotations
 
@@ -7,8 +8,11 @@ from typing import TYPE_CHECKING
 
 from raftmq.errors import NotReady, PreconditionFailed
 from raftmq.ids import LeaseId
-from raftmq.partition.queues.commands import QueueAnswer, Refusal, Refused, Reserve, Settled, Status
-from raftmq.replica.queues.requests import Leases, ReserveRequest, by_lease
+from raftmq.partition.queues.commands import QueueAnswer, Refusal, Refused, Reserve, Settled, SettleKind, Status
+from raftmq.partition.queues.group import QueueGroup
+from raftmq.partition.queues.ops import UNWORKED
+from raftmq.partition.queues.settings import AtEnd
+from raftmq.replica.queues.requests import Leases, ReserveRequest, SettleRequest, by_lease
 
 if TYPE_CHECKING:
     from raftmq.replica.queues.group_leader import QueueGroupLeader
@@ -50,3 +54,24 @@ def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> l
             for position, status in zip(positions, answer.statuses, strict=True):
                 statuses[position] = status
     return statuses
+
+
+def repeat_answers(state: QueueGroup, request: SettleRequest, statuses: list[Status]) -> None:
+    """A repeated request gets the answer of the first one: that the work had been done before under another message, or
+    that the message came back for the last time."""
+    may_end = request.kind is SettleKind.RETRY or (
+        request.kind is SettleKind.RELEASE and state.settings.deliveries_max and not request.undelivered
+    )
+    for position, (token, status) in enumerate(zip(request.tokens, statuses, strict=True)):
+        if status is not Status.DUPLICATE:
+            continue
+        if request.processed_keys:
+            known = state.processed.get(request.processed_keys[position])
+            if known is not None and known.offset != token.offset:
+                statuses[position] = Status.ALREADY_PROCESSED
+        elif may_end:
+            parked = state.parked.get(token.offset)
+            if parked is not None and parked.reason not in UNWORKED:
+                statuses[position] = Status.PARKED
+            elif state.settings.at_end is AtEnd.DROP and token.offset not in state.open:
+                statuses[position] = Status.DROPPED

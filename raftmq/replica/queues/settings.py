@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import Any, NamedTuple
 
-from raftmq.metadata.features import DRAIN_SHARED, QUEUE_RULES
+from raftmq.metadata.features import DRAIN_SHARED, QUEUE_RULES, SWEEPS
 from raftmq.metadata.queue_groups import QueueGroupRecord
 from raftmq.partition.queues.settings import RULES, AtEnd, Ordering, QueueRetention, QueueSettings
 from raftmq.settings import QUEUE_GROUP_SETTINGS
@@ -23,6 +23,11 @@ class SettingsContext(NamedTuple):
     def is_exact(self) -> bool:
         """All nodes support shares of a drain rate that are no whole numbers."""
         return self.cluster_version >= DRAIN_SHARED
+
+    @property
+    def has_sweeps(self) -> bool:
+        """All nodes support sweeps, and releases that count as no delivery."""
+        return self.cluster_version >= SWEEPS
 
 
 def age_of(group: QueueGroupRecord, context: SettingsContext) -> tuple[int, int, int]:
