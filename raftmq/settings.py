@@ -155,6 +155,14 @@ class TopicSettings(_WithDepth):
         50, COUNT, high=100, since=10,
         help="With `compact`: how much of a partition has to be new before replaced records are removed again.",
     )  # fmt: skip
+    amqp_settings: str = setting(
+        "", TEXT, high=8_192, since=11,
+        help="What RabbitMQ's clients have declared a queue with, and raftmq has no setting for.",
+    )  # fmt: skip
+    unused_ms: int = setting(
+        0, MILLISECONDS, high=AGE_MAX_MS, since=11,
+        help="The topic is deleted, with its records, once nobody has read it for so long; 0: never.",
+    )  # fmt: skip
 
     @property
     def compacts(self) -> bool:

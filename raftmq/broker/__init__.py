@@ -74,7 +74,7 @@ def assemble(
     activity = activity or Activity(host, cluster, coordinator, clock)
     entries: dict[str, MethodHandler | StreamHandler] = {
         **BrokerService(view, facts, clock, calls).entries(),
-        **AdminService(view).entries(),
+        **AdminService(view, calls).entries(),
         **ClusterService(view, store, nodes, around).entries(),
         **OperationService(view, operations, recovery).entries(),
         **queue_groups.entries(),

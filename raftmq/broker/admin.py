@@ -3,29 +3,39 @@ partition's records is for its own leader."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterator, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from raftmq.broker.deadlines import CallContext
+from raftmq.broker.deadlines import MARGIN_MS, CallContext
+from raftmq.broker.dispatcher import CallDispatcher
 from raftmq.broker.fields import OFFSET_MAX, duration_ms, expect_at_most, expect_set
 from raftmq.broker.methods import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.broker.queues.groups import settings_of
 from raftmq.broker.view import MetadataView
+from raftmq.errors import InvalidArgument
 from raftmq.ids import CONTROLLER_GROUP, Offset
 from raftmq.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.metadata.topics import AlterTopic, CreateTopic
-from raftmq.settings import TOPIC_SETTINGS, TopicSettings
+from raftmq.rpc.interceptor import told
+from raftmq.settings import TOPIC_SETTINGS, QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2
 
+CREATE_TOPIC = "/raftmq.v1.Admin/CreateTopic"
 TIMEOUT_MAX_MS = 60_000
+TOPICS_AT_ONCE = 1_000
 
 
 class AdminService:
-    def __init__(self, view: MetadataView) -> None:
+    def __init__(self, view: MetadataView, calls: CallDispatcher) -> None:
         self._view = view
+        self._calls = calls
 
     def entries(self) -> dict[str, MethodHandler]:
         return {
             "Admin.CreateTopic": by_controller(self.create_topic, _timeout_ms, name="topic"),
+            "Admin.CreateTopics": MethodHandler(self.create_topics, reads=False),
             "Admin.AlterTopic": by_controller(self.alter_topic, _alter_limit_ms, name="topic"),
             "Admin.DeleteTopic": by_controller(self.delete_topic, name="topic"),
             "Admin.ListTopics": MethodHandler(self.list_topics, reads=True),
@@ -42,12 +52,41 @@ class AdminService:
         self, request: admin_pb2.CreateTopicRequest, context: CallContext
     ) -> admin_pb2.CreateTopicResponse:
         settings: dict[str, Any] = TOPIC_SETTINGS.given(request)
+        groups = _queue_groups(request)
         topic = await self._view.cluster.create_topic(
-            CreateTopic(request.name, request.partitions, request.replication_factor, TopicSettings(**settings)),
+            CreateTopic(
+                request.name, request.partitions, request.replication_factor, TopicSettings(**settings), groups
+            ),
             context.within(_timeout_ms(request)),
             validate_only=request.validate_only,
         )
         return admin_pb2.CreateTopicResponse(header=self._view.controller_header(), topic=self._view.topic_info(topic))
+
+    async def create_topics(
+        self, request: admin_pb2.CreateTopicsRequest, context: CallContext
+    ) -> admin_pb2.CreateTopicsResponse:
+        """Each topic is a CreateTopic of the same caller, with its own rights, line in the audit log and result. They
+        run side by side, so that the controller's leader decides on many in one entry."""
+        if not 1 <= len(request.topics) <= TOPICS_AT_ONCE:
+            raise InvalidArgument(f"1 to {TOPICS_AT_ONCE} topics, not {len(request.topics)}", field="topics")
+        inner = context.narrowed(max(1, context.remaining_ms - MARGIN_MS))
+        results: dict[int, admin_pb2.CreateTopicResult] = {}
+        for turn in _in_turns(request.topics):
+            created = await asyncio.gather(*(self._result(request.topics[position], inner) for position in turn))
+            results.update(zip(turn, created, strict=True))
+        return admin_pb2.CreateTopicsResponse(
+            header=self._view.controller_header(), results=[result for _, result in sorted(results.items())]
+        )
+
+    async def _result(self, request: admin_pb2.CreateTopicRequest, context: CallContext) -> admin_pb2.CreateTopicResult:
+        """What became of one topic among several. Raises nothing."""
+        call = self._calls.call(CREATE_TOPIC, request, context)
+        if self._calls.authorizer is not None:
+            call = self._calls.authorizer.noted(CREATE_TOPIC, request, context.caller, call)
+        try:
+            return admin_pb2.CreateTopicResult(topic=(await call).topic)
+        except Exception as error:  # noqa: BLE001  of one topic; the others have results of their own
+            return admin_pb2.CreateTopicResult(error=told(CREATE_TOPIC, error))
 
     async def alter_topic(
         self, request: admin_pb2.AlterTopicRequest, context: CallContext
@@ -122,6 +161,33 @@ class AdminService:
         await self._view.until_replayed(context)
         quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.cluster.image.quotas.items())]
         return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
+
+
+def _queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, QueueSettings], ...]:
+    """Raises InvalidArgument."""
+    groups = []
+    for position, group in enumerate(request.queue_groups):
+        try:
+            groups.append((group.name, settings_of(group.settings)))
+        except InvalidArgument as error:
+            error.field = f"queue_groups[{position}].{error.field}"
+            raise
+    return tuple(groups)
+
+
+def _in_turns(topics: Sequence[admin_pb2.CreateTopicRequest]) -> Iterator[list[int]]:
+    """The positions of `topics`, those together that can be created side by side: a topic comes after those that take
+    its dead letters. Topics that would wait for each other come last, and are refused."""
+    needs = {
+        position: {group.settings.dead_letter_topic for group in topic.queue_groups} - {""}
+        for position, topic in enumerate(topics)
+    }
+    while needs:
+        awaited = {topics[position].name for position in needs}
+        turn = [position for position, names in needs.items() if names.isdisjoint(awaited)] or list(needs)
+        for position in turn:
+            del needs[position]
+        yield turn
 
 
 def _quota_target(request: admin_pb2.SetQuotaRequest) -> Target:

@@ -79,6 +79,10 @@ def _is_gentle(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
     return not request.force
 
 
+def _has_no_groups(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+    return not request.queue_groups
+
+
 def _is_about_caller(request: Any, caller: Caller, _image: MetadataImage) -> bool:
     return bool(request.user == caller.name)
 
@@ -130,7 +134,13 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Broker.InitProducer": SIGNED_IN,
     "Broker.GetMetadata": SIGNED_IN,
     "Broker.GetServerInfo": SIGNED_IN,
-    "Admin.CreateTopic": (Need(CREATE, TOPIC, "name"),),
+    # Its queue groups take what SetGroup takes, but for removal: whoever creates a topic says what it keeps.
+    "Admin.CreateTopic": (
+        Need(CREATE, TOPIC, "name"), Need(ALTER, GROUP, "queue_groups[].name"),
+        Need(READ, TOPIC, "name", unless=_has_no_groups), _topic(WRITE, "queue_groups[].settings.dead_letter_topic"),
+        Need(DELETE, TOPIC, "name", unless=removal.creates_what_stays, purpose="it would be deleted when unused"),
+    ),
+    "Admin.CreateTopics": SIGNED_IN,  # each topic is a CreateTopic
     "Admin.AlterTopic": (_topic(ALTER, "name"), _removal(removal.alters_no_retention, "name")),
     "Admin.DeleteTopic": (_topic(DELETE, "name"),),
     "Admin.DeleteRecords": (_topic(DELETE),),
@@ -511,14 +521,14 @@ def _names(need: Need) -> Names:
     value = attrgetter(before)
     if not is_list:
         return lambda request: ((path, name),) if (name := value(request)) else ()
-    attribute = behind.removeprefix(".")
+    name_in = attrgetter(behind.removeprefix(".")) if behind else str
 
     def listed(request: Any) -> Iterator[tuple[str, str]]:
         rows = value(request)
         if len(rows) > NAMES_MAX:
             raise InvalidArgument(f"{len(rows)} of them, at most {NAMES_MAX}", field=before)
         for position, row in enumerate(rows):
-            name = getattr(row, attribute) if attribute else row
+            name = name_in(row)
             if name:
                 yield f"{before}[{position}]{behind}", name
 

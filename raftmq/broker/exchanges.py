@@ -291,11 +291,13 @@ class ExchangeService:
     async def declare_exchange(
         self, request: exchanges_pb2.DeclareExchangeRequest, context: CallContext
     ) -> exchanges_pb2.DeclareExchangeResponse:
-        exchange = decisions.ExchangeDeclared(request.name, _kind_of(request), request.alternate_exchange)
+        exchange = decisions.ExchangeDeclared(
+            request.name, _kind_of(request), request.alternate_exchange, request.label
+        )
         image = await self._decide(
             lambda image: decisions.declare_exchange(image, exchange), context, validate_only=request.validate_only
         )
-        return self._changed(exchanges_pb2.DeclareExchangeResponse, image, request.name)
+        return self._changed(exchanges_pb2.DeclareExchangeResponse, image, request.name, brief=request.brief)
 
     async def delete_exchange(
         self, request: exchanges_pb2.DeleteExchangeRequest, context: CallContext
@@ -312,20 +314,20 @@ class ExchangeService:
         image = await self._decide(
             lambda image: decisions.bind(image, request.exchange, binding), context, validate_only=request.validate_only
         )
-        return self._changed(exchanges_pb2.BindResponse, image, request.exchange)
+        return self._changed(exchanges_pb2.BindResponse, image, request.exchange, brief=request.brief)
 
     async def unbind(self, request: exchanges_pb2.UnbindRequest, context: CallContext) -> exchanges_pb2.UnbindResponse:
         binding = _binding_of(request.binding)
         image = await self._decide(lambda image: decisions.unbind(image, request.exchange, binding), context)
-        return self._changed(exchanges_pb2.UnbindResponse, image, request.exchange)
+        return self._changed(exchanges_pb2.UnbindResponse, image, request.exchange, brief=request.brief)
 
-    def _changed(self, response_class: type[Changed], image: MetadataImage, name: str) -> Changed:
+    def _changed(self, response_class: type[Changed], image: MetadataImage, name: str, *, brief: bool) -> Changed:
         """The response that shows the exchange as it is in `image`."""
         exchange = image.exchanges.get(name)
         if exchange is None:
             raise UnknownExchange(f"exchange {name} was changed, and deleted at once", outcome=Outcome.APPLIED)
         return response_class(
-            header=self._view.controller_header(), exchange=_info(exchange), metadata_version=image.version
+            header=self._view.controller_header(), exchange=_info(exchange, brief=brief), metadata_version=image.version
         )
 
     async def list_exchanges(
@@ -336,7 +338,7 @@ class ExchangeService:
         names = set(request.names) & image.exchanges.keys() if request.names else image.exchanges.keys()
         return exchanges_pb2.ListExchangesResponse(
             header=self._view.controller_header(),
-            exchanges=[_info(image.exchanges[name]) for name in sorted(names)],
+            exchanges=[_info(image.exchanges[name], brief=request.brief) for name in sorted(names)],
             metadata_version=image.version,
         )
 
@@ -372,13 +374,14 @@ def _binding_of(wire: exchanges_pb2.Binding) -> Binding:
     if any_of is None:
         raise InvalidArgument(f"match {wire.match} is not known here", field="binding.match")
     headers = sorted(BindingHeader(header.name, header.value) for header in wire.headers)
-    return Binding(wire.topic, wire.exchange, wire.routing_key, tuple(headers), any_of)
+    return Binding(wire.topic, wire.exchange, wire.routing_key, tuple(headers), any_of, wire.label)
 
 
 def _wire(binding: Binding) -> exchanges_pb2.Binding:
     wire = exchanges_pb2.Binding(
         routing_key=binding.routing_key,
         headers=[types_pb2.Header(name=name, value=value) for name, value in binding.headers],
+        label=binding.label,
     )
     if binding.topic:
         wire.topic = binding.topic
@@ -389,12 +392,13 @@ def _wire(binding: Binding) -> exchanges_pb2.Binding:
     return wire
 
 
-def _info(exchange: ExchangeRecord) -> exchanges_pb2.ExchangeInfo:
+def _info(exchange: ExchangeRecord, *, brief: bool = False) -> exchanges_pb2.ExchangeInfo:
     return exchanges_pb2.ExchangeInfo(
         name=exchange.name,
         kind=exchanges_pb2.ExchangeKind.ValueType(exchange.kind),
         alternate_exchange=exchange.alternate,
-        bindings=[_wire(binding) for binding in exchange.bindings],
+        bindings=() if brief else [_wire(binding) for binding in exchange.bindings],
+        label=exchange.label,
     )
 
 

@@ -1,6 +1,6 @@
 """Which requests have records removed that would stay without them, though they do not say so: a shorter retention, a
-topic that is to keep only the newest record of each key, and messages that a queue passes over where the log keeps
-nothing that its queue groups are done with.
+topic that is to keep only the newest record of each key, or to end when unused, and messages that a queue passes over
+where the log keeps nothing that its queue groups are done with.
 
 Whoever may alter a topic or a group may not delete for that. Each function tells of one kind of request, by what the
 cluster's metadata says now, that it removes nothing.
@@ -39,6 +39,11 @@ def alters_no_retention(request: Any, _caller: Caller, image: MetadataImage) -> 
     return _keeps_as_much(topic.settings, wanted) and not _drops_more(topic.settings.depth, wanted.depth)
 
 
+def creates_what_stays(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+    """CreateTopic: the topic is not deleted for being unused."""
+    return not TOPIC_SETTINGS.given(request).get("unused_ms")
+
+
 def _keeps_as_much(present: TopicSettings, wanted: TopicSettings) -> bool:
     """By age and size, and of what newer records have replaced."""
     after, before = _limits(wanted), _limits(present)
@@ -46,10 +51,10 @@ def _keeps_as_much(present: TopicSettings, wanted: TopicSettings) -> bool:
 
 
 def _limits(settings: TopicSettings) -> tuple[float, ...]:
-    """For how long, and how many bytes, records stay at least; replaced ones, and deletions, too."""
+    """For how long, and how many bytes, records stay at least; replaced ones, deletions, and an unused topic, too."""
     kept = (settings.retention_ms or inf, settings.retention_bytes or inf) if settings.deletes else (inf, inf)
     replaced = (settings.min_compaction_lag_ms, settings.delete_retention_ms) if settings.compacts else (inf, inf)
-    return (*kept, *replaced)
+    return (*kept, *replaced, settings.unused_ms or inf)
 
 
 def _drops_more(present: DepthLimit, wanted: DepthLimit) -> bool:

@@ -60,6 +60,8 @@ class Binding:
     """Each name once."""
     any: bool = False
     """The record needs at least one of the headers, not all of them."""
+    label: str = ""
+    """Kept for whoever made the binding. It tells bindings apart, and has no part in routing."""
 
 
 @frozen
@@ -70,6 +72,8 @@ class ExchangeDeclared:
     kind: ExchangeKind
     alternate: str = ""
     """The exchange that receives the records that no binding matches. Empty: none."""
+    label: str = ""
+    """Kept for whoever declared the exchange first."""
 
 
 @frozen
@@ -109,9 +113,9 @@ def replay_exchange(exchanges: Exchanges, topics: Mapping[str, object], event: E
     Exchanges that the event does not change stay the same objects: routers compile only exchanges that are new objects.
     """
     match event:
-        case ExchangeDeclared(name, kind, alternate):
+        case ExchangeDeclared(name, kind, alternate, label):
             fits(name not in exchanges and (not alternate or alternate in exchanges), event)
-            return with_changes(exchanges, {name: ExchangeRecord(name, kind, alternate)})
+            return with_changes(exchanges, {name: ExchangeRecord(name, kind, alternate, label)})
         case ExchangeDeleted(name):
             fits(name in exchanges, event)
             left = without(exchanges, [name])
@@ -156,6 +160,7 @@ HEADERS_MAX = 16
 HEADER_NAME_BYTES_MAX = 256
 HEADER_VALUE_BYTES_MAX = 1024
 """Limited because every node holds all bindings in memory, and in the metadata log, which is never truncated."""
+LABEL_BYTES_MAX = 4096
 NAME_SHOWN = 100
 EXCHANGES_MAX = 1_000
 BINDINGS_MAX = 1_000
@@ -164,12 +169,13 @@ BINDINGS_TOTAL_MAX = 20_000
 
 
 def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[ExchangeEvent]:
-    """Create an exchange. Returns no events if an equal exchange exists.
+    """Create an exchange. Returns no events if an equal exchange exists, whatever its label.
 
     Raises InvalidArgument, UnknownExchange (the alternate does not exist), AlreadyExists (an exchange of this name has
     another kind or alternate), or PreconditionFailed (the cluster has too many exchanges).
     """
     check_name(wanted.name, "name", "an exchange")
+    _check_label(wanted.label, "label")
     if wanted.alternate == wanted.name:
         raise InvalidArgument("an exchange is no alternate of its own", field="alternate_exchange")
     if wanted.alternate:
@@ -232,10 +238,13 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
 
 
 def unbind(image: MetadataImage, exchange: str, binding: Binding) -> list[ExchangeEvent]:
-    """Remove a binding. Raises UnknownExchange or UnknownBinding."""
-    if binding not in _exchange(image, exchange, "exchange").bindings:
+    """Remove a binding. One without a label that is not there stands for all that differ from it by their labels:
+    whoever knows nothing of labels can remove them. Raises UnknownExchange or UnknownBinding."""
+    bindings = _exchange(image, exchange, "exchange").bindings
+    meant = [binding] if binding in bindings else [bound for bound in bindings if replace(bound, label="") == binding]
+    if not meant:
         raise UnknownBinding(f"exchange {exchange} has no such binding", field="binding")
-    return [BindingRemoved(exchange, binding)]
+    return [BindingRemoved(exchange, bound) for bound in meant]
 
 
 def _exchange(image: MetadataImage, name: str, field: str) -> ExchangeRecord:
@@ -269,6 +278,13 @@ def _check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
     if binding.any and not binding.headers:
         raise InvalidArgument("any of no headers fits nothing", field="binding.headers")
     _check_headers(binding)
+    _check_label(binding.label, "binding.label")
+
+
+def _check_label(label: str, field: str) -> None:
+    size = len(label.encode())
+    if size > LABEL_BYTES_MAX:
+        raise InvalidArgument(f"a label has at most {LABEL_BYTES_MAX} bytes, not {size}", field=field)
 
 
 def check_routing_key(routing_key: str, field: str) -> None:

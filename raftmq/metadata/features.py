@@ -22,7 +22,7 @@ from raftmq.frozen import frozen
 from raftmq.ids import NodeId, ReplicaId
 from raftmq.metadata.access import RulesSet
 from raftmq.metadata.events import ClusterVersionRaised, Event, PartitionsAdded, TopicAltered, TopicCreated
-from raftmq.metadata.exchanges import ExchangeEvent
+from raftmq.metadata.exchanges import BindingAdded, ExchangeDeclared, ExchangeEvent
 from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.metadata.quota import QuotaEvent
@@ -70,6 +70,10 @@ def needed_for(event: Event) -> int:
     """The lowest cluster version in which leaders may propose `event`."""
     if isinstance(event, QueueGroupSet):
         return max(2, QUEUE_GROUP_SETTINGS.since(event.settings))
+    if (isinstance(event, ExchangeDeclared) and event.label) or (
+        isinstance(event, BindingAdded) and event.binding.label
+    ):
+        return AMQP
     if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
         return 2
     if isinstance(event, SessionEnded):
@@ -81,7 +85,7 @@ def needed_for(event: Event) -> int:
     if isinstance(event, TopicCreated) and event.kind is not TopicKind.RECORDS:
         return 2 if event.kind is TopicKind.CONSUMER_GROUPS else TRANSACTIONS
     if isinstance(event, TopicCreated) and event.name.startswith("__"):
-        return UNDERSCORES
+        return max(UNDERSCORES, TOPIC_SETTINGS.since(event.settings))
     return TOPIC_SETTINGS.since(event.settings) if isinstance(event, TopicCreated | TopicAltered) else 1
 
 

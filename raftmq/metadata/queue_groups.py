@@ -8,12 +8,19 @@ partition's log (``replica.queueing``).
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftmq.access.rules import is_own
-from raftmq.errors import InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
+from raftmq.errors import (
+    InvalidArgument,
+    PreconditionFailed,
+    RaftmqError,
+    UnexpectedVersion,
+    UnknownQueueGroup,
+    UnknownTopic,
+)
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId
 from raftmq.metadata.checks import check_name, fits, with_changes, without
@@ -100,6 +107,23 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
         return []
     number = image.next_queue_group_id if known is None else known.id
     return [QueueGroupSet(number, topic_id, request.name, request.settings)]
+
+
+def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, QueueSettings]]) -> list[QueueGroupSet]:
+    """Create the groups of a topic that has none yet. Raises as ``set_group``, with fields of CreateTopicRequest."""
+    if len(groups) > GROUPS_OF_TOPIC_MAX:
+        raise InvalidArgument(f"{len(groups)} of them, at most {GROUPS_OF_TOPIC_MAX}", field="queue_groups")
+    decided: dict[str, QueueGroupSet] = {}
+    for position, (name, settings) in enumerate(groups):
+        try:
+            if name in decided:
+                raise InvalidArgument(f"group {name} is named twice", field="group")
+            (event,) = set_group(image, SetQueueGroup(topic, name, settings))
+        except RaftmqError as error:
+            error.field = f"queue_groups[{position}].{'name' if error.field == 'group' else error.field}"
+            raise
+        decided[name] = replace(event, id=event.id + position)
+    return list(decided.values())
 
 
 def delete_group(image: MetadataImage, topic: str, name: str) -> list[QueueGroupDeleted]:

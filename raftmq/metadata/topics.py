@@ -23,10 +23,11 @@ from raftmq.metadata.checks import check_name, check_range
 from raftmq.metadata.events import Event, PartitionAssigned, PartitionsAdded, TopicAltered, TopicCreated, TopicDeleted
 from raftmq.metadata.image import MetadataImage, TopicRecord
 from raftmq.metadata.placement import Candidate, Load, place
+from raftmq.metadata.queue_groups import first_groups
 from raftmq.raft.membership import majority
 from raftmq.records.state import TopicKind
 from raftmq.schema import Value
-from raftmq.settings import TOPIC_SETTINGS, TopicSettings
+from raftmq.settings import TOPIC_SETTINGS, QueueSettings, TopicSettings
 
 GROUPS_TOPIC = "__groups"
 """The internal topic that stores the state of consumer groups. A group's name hashes to a partition of this topic, and
@@ -66,6 +67,8 @@ class CreateTopic:
     partitions: int = 0
     replication_factor: int = 0
     settings: TopicSettings = TopicSettings()
+    queue_groups: tuple[tuple[str, QueueSettings], ...] = ()
+    """Created with the topic: name and settings of each."""
 
 
 @frozen
@@ -84,7 +87,7 @@ class AlterTopic:
 
 
 def create_topic(image: MetadataImage, request: CreateTopic, policy: TopicPolicy) -> list[Event]:
-    """Create a topic, and choose the nodes for its replicas.
+    """Create a topic with its queue groups, and choose the nodes for its replicas.
 
     Raises InvalidArgument, AlreadyExists, PreconditionFailed (more replicas than nodes, or more topics or partitions
     than the cluster may have) or NotEnoughReplicas (more replicas than live nodes).
@@ -111,7 +114,11 @@ def create_topic(image: MetadataImage, request: CreateTopic, policy: TopicPolicy
         )
     _check_total(image, partitions, policy)
     placed = place(_candidates(image), partitions, replicas, loads(image))
-    return [TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)]
+    created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
+    if not request.queue_groups:
+        return [created]
+    # The groups come first: to them all partitions are added ones, which they read from the first record on.
+    return [*first_groups(image.replay(created), request.name, request.queue_groups), created]
 
 
 def create_internal_topic(

@@ -9,6 +9,7 @@ from google.protobuf import duration_pb2 as _duration_pb2
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from raftmq.v1 import broker_pb2 as _broker_pb2
+from raftmq.v1 import queue_pb2 as _queue_pb2
 from raftmq.v1 import types_pb2 as _types_pb2
 import builtins as _builtins
 import sys
@@ -42,7 +43,10 @@ class CreateTopicRequest(_message.Message):
     MIN_COMPACTION_LAG_FIELD_NUMBER: _builtins.int
     MAX_COMPACTION_LAG_FIELD_NUMBER: _builtins.int
     MIN_DIRTY_PERCENT_FIELD_NUMBER: _builtins.int
+    AMQP_SETTINGS_FIELD_NUMBER: _builtins.int
+    UNUSED_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
+    QUEUE_GROUPS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """1 to 249 of a-z, A-Z, 0-9, '.', '_', '-'; not "." or ".."; "__groups" and names that begin with "__raftmq" are taken."""
     partitions: _builtins.int
@@ -65,6 +69,8 @@ class CreateTopicRequest(_message.Message):
     """What becomes of records in time. Unset: DELETE."""
     min_dirty_percent: _builtins.int
     """Compacted topics: how many percent of a partition's bytes have to be new before it is compacted again; unset: 50."""
+    amqp_settings: _builtins.str
+    """What RabbitMQ's clients have declared a queue with, at most 8,192 characters: kept for the AMQP port, read by no other."""
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
         """How long to wait for leaders; unset: 10 s."""
@@ -96,8 +102,18 @@ class CreateTopicRequest(_message.Message):
         """
 
     @_builtins.property
+    def unused(self) -> _duration_pb2.Duration:
+        """The topic is deleted, with its records, once nobody has read it for so long; unset or 0: never. Reading is: a fetch, a
+        Receive (also while they wait), a lease, and DescribeTopic with `touch`. Needs the right to delete the topic.
+        """
+
+    @_builtins.property
     def depth(self) -> _broker_pb2.DepthLimit:
         """How much each partition may hold, and what becomes of records beyond it; unset: without limit."""
+
+    @_builtins.property
+    def queue_groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___NewQueueGroup]:
+        """Created with the topic, all or nothing: nobody finds the topic without them. At most 100."""
 
     def __init__(
         self,
@@ -119,17 +135,45 @@ class CreateTopicRequest(_message.Message):
         min_compaction_lag: _duration_pb2.Duration | None = ...,
         max_compaction_lag: _duration_pb2.Duration | None = ...,
         min_dirty_percent: _builtins.int | None = ...,
+        amqp_settings: _builtins.str = ...,
+        unused: _duration_pb2.Duration | None = ...,
         depth: _broker_pb2.DepthLimit | None = ...,
+        queue_groups: _abc.Iterable[Global___NewQueueGroup] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "timeout", b"timeout", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "timeout", b"timeout", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "queue_groups", b"queue_groups", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "timeout", b"timeout", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_dirty_percent) -> _WhichOneofReturnType__min_dirty_percent | None: ...
 
 Global___CreateTopicRequest: _TypeAlias = CreateTopicRequest  # noqa: Y015
+
+@_typing.final
+class NewQueueGroup(_message.Message):
+    """As in SetGroupRequest."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def settings(self) -> _queue_pb2.QueueGroupSettings: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        settings: _queue_pb2.QueueGroupSettings | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "settings", b"settings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___NewQueueGroup: _TypeAlias = NewQueueGroup  # noqa: Y015
 
 @_typing.final
 class CreateTopicResponse(_message.Message):
@@ -156,6 +200,82 @@ class CreateTopicResponse(_message.Message):
 Global___CreateTopicResponse: _TypeAlias = CreateTopicResponse  # noqa: Y015
 
 @_typing.final
+class CreateTopicsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPICS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___CreateTopicRequest]:
+        """1 to 1,000. One may be the dead-letter topic of another's queue group."""
+
+    def __init__(
+        self,
+        *,
+        topics: _abc.Iterable[Global___CreateTopicRequest] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateTopicsRequest: _TypeAlias = CreateTopicsRequest  # noqa: Y015
+
+@_typing.final
+class CreateTopicResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def topic(self) -> _broker_pb2.TopicInfo: ...
+    @_builtins.property
+    def error(self) -> _types_pb2.Error:
+        """What CreateTopic would have failed with."""
+
+    def __init__(
+        self,
+        *,
+        topic: _broker_pb2.TopicInfo | None = ...,
+        error: _types_pb2.Error | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "result", b"result", "topic", b"topic"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "result", b"result", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_result: _TypeAlias = _typing.Literal["topic", "error"]  # noqa: Y015
+    _WhichOneofArgType_result: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_result) -> _WhichOneofReturnType_result | None: ...
+
+Global___CreateTopicResult: _TypeAlias = CreateTopicResult  # noqa: Y015
+
+@_typing.final
+class CreateTopicsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___CreateTopicResult]:
+        """In the order of the request. The call succeeds even where no topic was created: look."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        results: _abc.Iterable[Global___CreateTopicResult] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CreateTopicsResponse: _TypeAlias = CreateTopicsResponse  # noqa: Y015
+
+@_typing.final
 class AlterTopicRequest(_message.Message):
     """What is unset stays as it is; a zero means what it means in CreateTopicRequest."""
 
@@ -178,6 +298,8 @@ class AlterTopicRequest(_message.Message):
     MIN_COMPACTION_LAG_FIELD_NUMBER: _builtins.int
     MAX_COMPACTION_LAG_FIELD_NUMBER: _builtins.int
     MIN_DIRTY_PERCENT_FIELD_NUMBER: _builtins.int
+    AMQP_SETTINGS_FIELD_NUMBER: _builtins.int
+    UNUSED_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     min_in_sync_replicas: _builtins.int
@@ -202,6 +324,7 @@ class AlterTopicRequest(_message.Message):
     cleanup_policy: _broker_pb2.CleanupPolicy.ValueType
     """From COMPACT to DELETE, what is kept of earlier records stays, until it is too old for the topic's retention."""
     min_dirty_percent: _builtins.int
+    amqp_settings: _builtins.str
     @_builtins.property
     def retention(self) -> _duration_pb2.Duration:
         """Shortening it removes records that are too old then; nothing brings them back."""
@@ -216,6 +339,10 @@ class AlterTopicRequest(_message.Message):
     def min_compaction_lag(self) -> _duration_pb2.Duration: ...
     @_builtins.property
     def max_compaction_lag(self) -> _duration_pb2.Duration: ...
+    @_builtins.property
+    def unused(self) -> _duration_pb2.Duration:
+        """Its time begins anew."""
+
     @_builtins.property
     def depth(self) -> _broker_pb2.DepthLimit:
         """What is deeper than a new limit stays: only what comes after it is refused (or drops the oldest)."""
@@ -240,12 +367,16 @@ class AlterTopicRequest(_message.Message):
         min_compaction_lag: _duration_pb2.Duration | None = ...,
         max_compaction_lag: _duration_pb2.Duration | None = ...,
         min_dirty_percent: _builtins.int | None = ...,
+        amqp_settings: _builtins.str | None = ...,
+        unused: _duration_pb2.Duration | None = ...,
         depth: _broker_pb2.DepthLimit | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "expected_version", b"expected_version", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_kafka_settings", b"_kafka_settings", "_max_batch_bytes", b"_max_batch_bytes", "_message_id_window_count", b"_message_id_window_count", "_min_dirty_percent", b"_min_dirty_percent", "_min_in_sync_replicas", b"_min_in_sync_replicas", "_partitions", b"_partitions", "_replication_factor", b"_replication_factor", "_retention_bytes", b"_retention_bytes", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "expected_version", b"expected_version", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
+    _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
     _WhichOneofReturnType__cleanup_policy: _TypeAlias = _typing.Literal["cleanup_policy"]  # noqa: Y015
     _WhichOneofArgType__cleanup_policy: _TypeAlias = _typing.Literal["_cleanup_policy", b"_cleanup_policy"]  # noqa: Y015
     _WhichOneofReturnType__kafka_settings: _TypeAlias = _typing.Literal["kafka_settings"]  # noqa: Y015
@@ -264,6 +395,8 @@ class AlterTopicRequest(_message.Message):
     _WhichOneofArgType__replication_factor: _TypeAlias = _typing.Literal["_replication_factor", b"_replication_factor"]  # noqa: Y015
     _WhichOneofReturnType__retention_bytes: _TypeAlias = _typing.Literal["retention_bytes"]  # noqa: Y015
     _WhichOneofArgType__retention_bytes: _TypeAlias = _typing.Literal["_retention_bytes", b"_retention_bytes"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amqp_settings) -> _WhichOneofReturnType__amqp_settings | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__cleanup_policy) -> _WhichOneofReturnType__cleanup_policy | None: ...
     @_typing.overload
@@ -401,15 +534,19 @@ class DescribeTopicRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    TOUCH_FIELD_NUMBER: _builtins.int
     name: _builtins.str
+    touch: _builtins.bool
+    """Count this as a use of the topic: with `unused`, its time begins anew."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        touch: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "touch", b"touch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

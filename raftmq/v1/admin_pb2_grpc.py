@@ -40,6 +40,11 @@ class AdminStub:
                 request_serializer=raftmq_dot_v1_dot_admin__pb2.CreateTopicRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_admin__pb2.CreateTopicResponse.FromString,
                 _registered_method=True)
+        self.CreateTopics = channel.unary_unary(
+                '/raftmq.v1.Admin/CreateTopics',
+                request_serializer=raftmq_dot_v1_dot_admin__pb2.CreateTopicsRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_admin__pb2.CreateTopicsResponse.FromString,
+                _registered_method=True)
         self.AlterTopic = channel.unary_unary(
                 '/raftmq.v1.Admin/AlterTopic',
                 request_serializer=raftmq_dot_v1_dot_admin__pb2.AlterTopicRequest.SerializeToString,
@@ -88,6 +93,13 @@ class AdminServicer:
 
     def CreateTopic(self, request, context):
         """Answers when the topic is committed and every partition has a leader, or says what it still waits for.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateTopics(self, request, context):
+        """Several at once, in little more time than one. NOT all or nothing: each is a CreateTopic, and has a result of its own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -156,6 +168,11 @@ def add_AdminServicer_to_server(servicer, server):
                     servicer.CreateTopic,
                     request_deserializer=raftmq_dot_v1_dot_admin__pb2.CreateTopicRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_admin__pb2.CreateTopicResponse.SerializeToString,
+            ),
+            'CreateTopics': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateTopics,
+                    request_deserializer=raftmq_dot_v1_dot_admin__pb2.CreateTopicsRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_admin__pb2.CreateTopicsResponse.SerializeToString,
             ),
             'AlterTopic': grpc.unary_unary_rpc_method_handler(
                     servicer.AlterTopic,
@@ -226,6 +243,33 @@ class Admin:
             '/raftmq.v1.Admin/CreateTopic',
             raftmq_dot_v1_dot_admin__pb2.CreateTopicRequest.SerializeToString,
             raftmq_dot_v1_dot_admin__pb2.CreateTopicResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateTopics(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Admin/CreateTopics',
+            raftmq_dot_v1_dot_admin__pb2.CreateTopicsRequest.SerializeToString,
+            raftmq_dot_v1_dot_admin__pb2.CreateTopicsResponse.FromString,
             options,
             channel_credentials,
             insecure,

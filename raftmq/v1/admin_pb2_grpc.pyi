@@ -35,6 +35,8 @@ class AdminStub:
     def __new__(cls, channel: _aio.Channel) -> AdminAsyncStub: ...
     CreateTopic: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateTopicRequest, _admin_pb2.CreateTopicResponse]
     """Answers when the topic is committed and every partition has a leader, or says what it still waits for."""
+    CreateTopics: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CreateTopicsRequest, _admin_pb2.CreateTopicsResponse]
+    """Several at once, in little more time than one. NOT all or nothing: each is a CreateTopic, and has a result of its own."""
     AlterTopic: _grpc.UnaryUnaryMultiCallable[_admin_pb2.AlterTopicRequest, _admin_pb2.AlterTopicResponse]
     """Other settings for a topic, or more partitions. Each node goes by them as soon as it has heard of them, which may be
     a moment after the answer, and needs no restart. New partitions have a leader by then, or the answer says which ones
@@ -60,6 +62,8 @@ class AdminAsyncStub(AdminStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     CreateTopic: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateTopicRequest, _admin_pb2.CreateTopicResponse]  # type: ignore[assignment]
     """Answers when the topic is committed and every partition has a leader, or says what it still waits for."""
+    CreateTopics: _aio.UnaryUnaryMultiCallable[_admin_pb2.CreateTopicsRequest, _admin_pb2.CreateTopicsResponse]  # type: ignore[assignment]
+    """Several at once, in little more time than one. NOT all or nothing: each is a CreateTopic, and has a result of its own."""
     AlterTopic: _aio.UnaryUnaryMultiCallable[_admin_pb2.AlterTopicRequest, _admin_pb2.AlterTopicResponse]  # type: ignore[assignment]
     """Other settings for a topic, or more partitions. Each node goes by them as soon as it has heard of them, which may be
     a moment after the answer, and needs no restart. New partitions have a leader by then, or the answer says which ones
@@ -88,6 +92,14 @@ class AdminServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.CreateTopicResponse, _abc.Awaitable[_admin_pb2.CreateTopicResponse]]:
         """Answers when the topic is committed and every partition has a leader, or says what it still waits for."""
+
+    @_abc_1.abstractmethod
+    def CreateTopics(
+        self,
+        request: _admin_pb2.CreateTopicsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.CreateTopicsResponse, _abc.Awaitable[_admin_pb2.CreateTopicsResponse]]:
+        """Several at once, in little more time than one. NOT all or nothing: each is a CreateTopic, and has a result of its own."""
 
     @_abc_1.abstractmethod
     def AlterTopic(

@@ -1117,6 +1117,8 @@ class TopicInfo(_message.Message):
     MIN_DIRTY_PERCENT_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
     INTERNAL_FIELD_NUMBER: _builtins.int
+    AMQP_SETTINGS_FIELD_NUMBER: _builtins.int
+    UNUSED_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     topic_id: _builtins.int
     replication_factor: _builtins.int
@@ -1136,6 +1138,8 @@ class TopicInfo(_message.Message):
     min_dirty_percent: _builtins.int
     internal: _builtins.bool
     """raftmq keeps its own state there: it takes no records, and gives none."""
+    amqp_settings: _builtins.str
+    """As in CreateTopicRequest."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionInfo]: ...
     @_builtins.property
@@ -1155,6 +1159,10 @@ class TopicInfo(_message.Message):
     @_builtins.property
     def depth(self) -> Global___DepthLimit:
         """How much each partition may hold; unset: without limit."""
+
+    @_builtins.property
+    def unused(self) -> _duration_pb2.Duration:
+        """Unset: the topic stays, read or not."""
 
     def __init__(
         self,
@@ -1179,10 +1187,12 @@ class TopicInfo(_message.Message):
         min_dirty_percent: _builtins.int | None = ...,
         depth: Global___DepthLimit | None = ...,
         internal: _builtins.bool = ...,
+        amqp_settings: _builtins.str = ...,
+        unused: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "hash_slots", b"hash_slots", "internal", b"internal", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "topic_id", b"topic_id", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "hash_slots", b"hash_slots", "internal", b"internal", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "topic_id", b"topic_id", "unused", b"unused", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
@@ -1329,6 +1339,7 @@ class GetServerInfoResponse(_message.Message):
     9: DeleteRecords, more partitions by AlterTopic, `ResponseHeader.topic_partitions`,
     `CommitOffsetsRequest.rewind`, DropParked, the service Monitoring. 10: Balance, `Operation.plan`, Logout.
     11: the service Transactions, `transaction` of requests, `isolation` of reads, topics that keep the newest of each key.
+    12: CreateTopics, topics with their queue groups, topics that end when unused, labels of exchanges and bindings.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

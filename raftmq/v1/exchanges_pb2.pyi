@@ -87,12 +87,17 @@ class Binding(_message.Message):
     ROUTING_KEY_FIELD_NUMBER: _builtins.int
     HEADERS_FIELD_NUMBER: _builtins.int
     MATCH_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     exchange: _builtins.str
     routing_key: _builtins.str
     """At most 255 bytes. Of direct exchanges, and of topic exchanges, where it is a pattern of at most 32 words."""
     match: Global___HeaderMatch.ValueType
     """Of exchanges of headers. ALL of no headers fits every record; ANY needs one at least."""
+    label: _builtins.str
+    """Any text of at most 4,096 bytes, which is kept and told again. Bindings that differ in nothing else are two; a topic is
+    reached once all the same. Needs cluster version 11.
+    """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Header]:
         """Of exchanges of headers: 0 to 16, each name once. An empty value: the header is there, whatever its value."""
@@ -105,10 +110,11 @@ class Binding(_message.Message):
         routing_key: _builtins.str = ...,
         headers: _abc.Iterable[_types_pb2.Header] | None = ...,
         match: Global___HeaderMatch.ValueType = ...,
+        label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "exchange", b"exchange", "topic", b"topic"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "exchange", b"exchange", "headers", b"headers", "match", b"match", "routing_key", b"routing_key", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "exchange", b"exchange", "headers", b"headers", "label", b"label", "match", b"match", "routing_key", b"routing_key", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_destination: _TypeAlias = _typing.Literal["topic", "exchange"]  # noqa: Y015
     _WhichOneofArgType_destination: _TypeAlias = _typing.Literal["destination", b"destination"]  # noqa: Y015
@@ -124,10 +130,13 @@ class ExchangeInfo(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     ALTERNATE_EXCHANGE_FIELD_NUMBER: _builtins.int
     BINDINGS_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     kind: Global___ExchangeKind.ValueType
     alternate_exchange: _builtins.str
     """Gets what no binding of this one fits; empty: none."""
+    label: _builtins.str
+    """As it was first declared."""
     @_builtins.property
     def bindings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Binding]:
         """In the order in which they were added."""
@@ -139,10 +148,11 @@ class ExchangeInfo(_message.Message):
         kind: Global___ExchangeKind.ValueType = ...,
         alternate_exchange: _builtins.str = ...,
         bindings: _abc.Iterable[Global___Binding] | None = ...,
+        label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate_exchange", b"alternate_exchange", "bindings", b"bindings", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate_exchange", b"alternate_exchange", "bindings", b"bindings", "kind", b"kind", "label", b"label", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -156,6 +166,8 @@ class DeclareExchangeRequest(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     ALTERNATE_EXCHANGE_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
+    BRIEF_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """By the rules for topics' names. Exchanges and topics may share a name: they are different things."""
     kind: Global___ExchangeKind.ValueType
@@ -163,6 +175,12 @@ class DeclareExchangeRequest(_message.Message):
     """Has to exist."""
     validate_only: _builtins.bool
     """Check only; nothing is declared."""
+    label: _builtins.str
+    """Any text of at most 4,096 bytes, which is kept and told again. An exchange that is there already keeps its own, and is
+    equal whatever this says. Needs cluster version 11.
+    """
+    brief: _builtins.bool
+    """Leave the bindings out of the answer."""
     def __init__(
         self,
         *,
@@ -170,10 +188,12 @@ class DeclareExchangeRequest(_message.Message):
         kind: Global___ExchangeKind.ValueType = ...,
         alternate_exchange: _builtins.str = ...,
         validate_only: _builtins.bool = ...,
+        label: _builtins.str = ...,
+        brief: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate_exchange", b"alternate_exchange", "kind", b"kind", "name", b"name", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate_exchange", b"alternate_exchange", "brief", b"brief", "kind", b"kind", "label", b"label", "name", b"name", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -260,9 +280,12 @@ class BindRequest(_message.Message):
     EXCHANGE_FIELD_NUMBER: _builtins.int
     BINDING_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
+    BRIEF_FIELD_NUMBER: _builtins.int
     exchange: _builtins.str
     validate_only: _builtins.bool
     """Check only; nothing is bound."""
+    brief: _builtins.bool
+    """Leave the exchange's bindings out of the answer: there may be thousands."""
     @_builtins.property
     def binding(self) -> Global___Binding: ...
     def __init__(
@@ -271,10 +294,11 @@ class BindRequest(_message.Message):
         exchange: _builtins.str = ...,
         binding: Global___Binding | None = ...,
         validate_only: _builtins.bool = ...,
+        brief: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding", "exchange", b"exchange", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding", "brief", b"brief", "exchange", b"exchange", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -314,20 +338,26 @@ class UnbindRequest(_message.Message):
 
     EXCHANGE_FIELD_NUMBER: _builtins.int
     BINDING_FIELD_NUMBER: _builtins.int
+    BRIEF_FIELD_NUMBER: _builtins.int
     exchange: _builtins.str
+    brief: _builtins.bool
+    """As in BindRequest."""
     @_builtins.property
     def binding(self) -> Global___Binding:
-        """Equal to one that there is, headers in any order; else UNKNOWN_BINDING."""
+        """Equal to one that there is, headers in any order; else UNKNOWN_BINDING. Without a label, where there is no equal one, it
+        stands for all that differ from it in their labels alone.
+        """
 
     def __init__(
         self,
         *,
         exchange: _builtins.str = ...,
         binding: Global___Binding | None = ...,
+        brief: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding", "exchange", b"exchange"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding", "brief", b"brief", "exchange", b"exchange"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -365,6 +395,9 @@ class ListExchangesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAMES_FIELD_NUMBER: _builtins.int
+    BRIEF_FIELD_NUMBER: _builtins.int
+    brief: _builtins.bool
+    """Leave their bindings out."""
     @_builtins.property
     def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Empty: all."""
@@ -373,10 +406,11 @@ class ListExchangesRequest(_message.Message):
         self,
         *,
         names: _abc.Iterable[_builtins.str] | None = ...,
+        brief: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["names", b"names"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["brief", b"brief", "names", b"names"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

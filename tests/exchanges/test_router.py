@@ -23,7 +23,7 @@ def to_exchange(exchange: str, key: str = "") -> Binding:
 
 
 def exchange(name: str, *bindings: Binding, kind: ExchangeKind = FANOUT, alternate: str = "") -> ExchangeRecord:
-    return ExchangeRecord(name, kind, alternate, bindings)
+    return ExchangeRecord(name, kind, alternate, bindings=bindings)
 
 
 def router(*exchanges: ExchangeRecord) -> Router:

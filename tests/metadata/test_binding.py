@@ -69,7 +69,7 @@ def test_an_exchange_is_declared_once_and_again() -> None:
     decided = declare_exchange(IMAGE, wish)
     assert decided == [ExchangeDeclared("events", TOPIC, "spare")]
     image = after(IMAGE, decided)
-    assert image.exchanges["events"] == ExchangeRecord("events", TOPIC, "spare", ())
+    assert image.exchanges["events"] == ExchangeRecord("events", TOPIC, "spare")
     assert declare_exchange(image, wish) == []
 
 

@@ -1182,6 +1182,8 @@ class TopicCreated(_message.Message):
     MIN_COMPACTION_LAG_MS_FIELD_NUMBER: _builtins.int
     MAX_COMPACTION_LAG_MS_FIELD_NUMBER: _builtins.int
     MIN_DIRTY_PERCENT_FIELD_NUMBER: _builtins.int
+    AMQP_SETTINGS_FIELD_NUMBER: _builtins.int
+    UNUSED_MS_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
@@ -1203,6 +1205,8 @@ class TopicCreated(_message.Message):
     min_compaction_lag_ms: _builtins.int
     max_compaction_lag_ms: _builtins.int
     min_dirty_percent: _builtins.int
+    amqp_settings: _builtins.str
+    unused_ms: _builtins.int
     kind: _builtins.int
     """Numbers of raftmq.records.topic_kinds.TopicKind."""
     @_builtins.property
@@ -1230,13 +1234,17 @@ class TopicCreated(_message.Message):
         min_compaction_lag_ms: _builtins.int | None = ...,
         max_compaction_lag_ms: _builtins.int | None = ...,
         min_dirty_percent: _builtins.int | None = ...,
+        amqp_settings: _builtins.str | None = ...,
+        unused_ms: _builtins.int | None = ...,
         depth: Global___DepthLimit | None = ...,
         kind: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "unused_ms", b"unused_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "kind", b"kind", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "kind", b"kind", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
+    _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
     _WhichOneofReturnType__cleanup_policy: _TypeAlias = _typing.Literal["cleanup_policy"]  # noqa: Y015
     _WhichOneofArgType__cleanup_policy: _TypeAlias = _typing.Literal["_cleanup_policy", b"_cleanup_policy"]  # noqa: Y015
     _WhichOneofReturnType__delete_retention_ms: _TypeAlias = _typing.Literal["delete_retention_ms"]  # noqa: Y015
@@ -1249,6 +1257,10 @@ class TopicCreated(_message.Message):
     _WhichOneofArgType__min_compaction_lag_ms: _TypeAlias = _typing.Literal["_min_compaction_lag_ms", b"_min_compaction_lag_ms"]  # noqa: Y015
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
+    _WhichOneofReturnType__unused_ms: _TypeAlias = _typing.Literal["unused_ms"]  # noqa: Y015
+    _WhichOneofArgType__unused_ms: _TypeAlias = _typing.Literal["_unused_ms", b"_unused_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amqp_settings) -> _WhichOneofReturnType__amqp_settings | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__cleanup_policy) -> _WhichOneofReturnType__cleanup_policy | None: ...
     @_typing.overload
@@ -1261,6 +1273,8 @@ class TopicCreated(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_compaction_lag_ms) -> _WhichOneofReturnType__min_compaction_lag_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_dirty_percent) -> _WhichOneofReturnType__min_dirty_percent | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unused_ms) -> _WhichOneofReturnType__unused_ms | None: ...
 
 Global___TopicCreated: _TypeAlias = TopicCreated  # noqa: Y015
 
@@ -1283,6 +1297,8 @@ class TopicAltered(_message.Message):
     MIN_COMPACTION_LAG_MS_FIELD_NUMBER: _builtins.int
     MAX_COMPACTION_LAG_MS_FIELD_NUMBER: _builtins.int
     MIN_DIRTY_PERCENT_FIELD_NUMBER: _builtins.int
+    AMQP_SETTINGS_FIELD_NUMBER: _builtins.int
+    UNUSED_MS_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     min_in_sync_replicas: _builtins.int
@@ -1297,6 +1313,8 @@ class TopicAltered(_message.Message):
     min_compaction_lag_ms: _builtins.int
     max_compaction_lag_ms: _builtins.int
     min_dirty_percent: _builtins.int
+    amqp_settings: _builtins.str
+    unused_ms: _builtins.int
     @_builtins.property
     def depth(self) -> Global___DepthLimit: ...
     def __init__(
@@ -1315,12 +1333,16 @@ class TopicAltered(_message.Message):
         min_compaction_lag_ms: _builtins.int | None = ...,
         max_compaction_lag_ms: _builtins.int | None = ...,
         min_dirty_percent: _builtins.int | None = ...,
+        amqp_settings: _builtins.str | None = ...,
+        unused_ms: _builtins.int | None = ...,
         depth: Global___DepthLimit | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "unused_ms", b"unused_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
+    _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
     _WhichOneofReturnType__cleanup_policy: _TypeAlias = _typing.Literal["cleanup_policy"]  # noqa: Y015
     _WhichOneofArgType__cleanup_policy: _TypeAlias = _typing.Literal["_cleanup_policy", b"_cleanup_policy"]  # noqa: Y015
     _WhichOneofReturnType__delete_retention_ms: _TypeAlias = _typing.Literal["delete_retention_ms"]  # noqa: Y015
@@ -1333,6 +1355,10 @@ class TopicAltered(_message.Message):
     _WhichOneofArgType__min_compaction_lag_ms: _TypeAlias = _typing.Literal["_min_compaction_lag_ms", b"_min_compaction_lag_ms"]  # noqa: Y015
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
+    _WhichOneofReturnType__unused_ms: _TypeAlias = _typing.Literal["unused_ms"]  # noqa: Y015
+    _WhichOneofArgType__unused_ms: _TypeAlias = _typing.Literal["_unused_ms", b"_unused_ms"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amqp_settings) -> _WhichOneofReturnType__amqp_settings | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__cleanup_policy) -> _WhichOneofReturnType__cleanup_policy | None: ...
     @_typing.overload
@@ -1345,6 +1371,8 @@ class TopicAltered(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_compaction_lag_ms) -> _WhichOneofReturnType__min_compaction_lag_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_dirty_percent) -> _WhichOneofReturnType__min_dirty_percent | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unused_ms) -> _WhichOneofReturnType__unused_ms | None: ...
 
 Global___TopicAltered: _TypeAlias = TopicAltered  # noqa: Y015
 
@@ -1819,21 +1847,24 @@ class ExchangeDeclared(_message.Message):
     NAME_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     ALTERNATE_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     kind: _builtins.int
     """Numbers of raftmq.metadata.exchanges.ExchangeKind."""
     alternate: _builtins.str
     """Empty: none."""
+    label: _builtins.str
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         kind: _builtins.int = ...,
         alternate: _builtins.str = ...,
+        label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate", b"alternate", "kind", b"kind", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate", b"alternate", "kind", b"kind", "label", b"label", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1915,12 +1946,14 @@ class Binding(_message.Message):
     ROUTING_KEY_FIELD_NUMBER: _builtins.int
     HEADERS_FIELD_NUMBER: _builtins.int
     ANY_FIELD_NUMBER: _builtins.int
+    LABEL_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     """One of the two is empty."""
     exchange: _builtins.str
     routing_key: _builtins.str
     any: _builtins.bool
     """Any of the headers is enough."""
+    label: _builtins.str
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___BindingHeader]:
         """By name."""
@@ -1933,10 +1966,11 @@ class Binding(_message.Message):
         routing_key: _builtins.str = ...,
         headers: _abc.Iterable[Global___BindingHeader] | None = ...,
         any: _builtins.bool = ...,
+        label: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any", b"any", "exchange", b"exchange", "headers", b"headers", "routing_key", b"routing_key", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any", b"any", "exchange", b"exchange", "headers", b"headers", "label", b"label", "routing_key", b"routing_key", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
