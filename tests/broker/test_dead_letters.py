@@ -248,7 +248,7 @@ def headers_of(record: types_pb2.Record) -> dict[str, bytes]:
 def with_exchange(node: Node, **topics: Sequence[str]) -> None:
     """The exchange "dead" is there, and leads to these topics by routing key."""
     bindings = tuple(Binding(topic, "", key) for key, names in topics.items() for topic in names)
-    node.image.exchanges = {"dead": ExchangeRecord("dead", ExchangeKind.DIRECT, "", bindings)}
+    node.image.exchanges = {"dead": ExchangeRecord("dead", ExchangeKind.DIRECT, bindings=bindings)}
 
 
 def keyed(offset: int, key: bytes, path: bytes = b"", **known: Any) -> Peeked:
