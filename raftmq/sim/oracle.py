@@ -128,6 +128,8 @@ class Oracle:
         """One more than the highest offset acknowledged, by partition."""
         self.queues: dict[str, Queue] = {}
         """What workers of queue groups were given, and said; by topic and group."""
+        self.left_at: dict[str, int] = {}
+        """When each of them began to close, by the name under which it had its leases."""
         self.results: list[PublishedResults] = []
         self.transactions: list[Unit] = []
         self.counts: Counter[str] = Counter()

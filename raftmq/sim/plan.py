@@ -176,6 +176,8 @@ def draw(seed: int) -> Plan:
         _show_faces(Random(f"faces {seed}"), plan)
         limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)  # of its own, too
         plan.queues[0] = replace(plan.queues[0], settings=limited)
+        losses = Random(f"losses {seed}")  # of its own, too
+        plan.queues = [queueing.draw_losses(losses, queue, plan.election_ms) for queue in plan.queues]
         _leave_alone(Random(f"idle {seed}"), plan)  # of its own, too
         plan.worker_faults = draw_worker_faults(Random(f"workers {seed}"), plan.queues, plan.safety)
     if nodes >= 3 and not plan.queues and plan.group is None and Random(f"overload {seed}").random() < OVERLOADED:

@@ -19,8 +19,10 @@ from raftmq.partition import commands
 from raftmq.partition.machine import PartitionMachine
 from raftmq.partition.queues.commands import (
     Cancel,
+    Cause,
     Done,
     Drop,
+    Grant,
     Granted,
     Hold,
     Overflowed,
@@ -34,9 +36,12 @@ from raftmq.partition.queues.commands import (
     SettleKind,
     Sought,
     Status,
+    Sweep,
+    Swept,
     read_settles,
 )
 from raftmq.partition.queues.group import QueueGroup
+from raftmq.partition.queues.ops import TOO_MANY_DELIVERIES, UNWORKED
 from raftmq.raft.types import EntryKind
 from raftmq.records.batch import VERDICTS_VERSION
 from raftmq.records.entry import LogEntry
@@ -122,6 +127,13 @@ class Group:
     """Messages that were removed when they were said to stand there."""
     dropped: set[int] = field(default_factory=set)
     """Messages that the group lost because it had too much before it."""
+    purged: set[int] = field(default_factory=set)
+    aged: dict[int, int] = field(default_factory=dict)
+    """When records were declared too old, by the youngest of each time: wall stamps."""
+    kept: set[int] = field(default_factory=set)
+    """How many messages were to stay where there were too many."""
+    beside: dict[int, set[str]] = field(default_factory=dict)
+    """By lease: the other workers that had messages before the entry that granted it, and after it."""
     cancelled: set[int] = field(default_factory=set)
     transacted: set[int] = field(default_factory=set)
     """Messages that were acknowledged by the end of a transaction."""
@@ -143,6 +155,9 @@ class Group:
             self.attempts[answer.lease, offset] = self._grants[offset]
             self.lives[answer.lease, offset] = self.life(offset)
 
+    def undelivered(self, offset: int) -> None:
+        self._grants[offset] -= 1
+
     def sought(self) -> None:
         self.seeks += 1
         self.drives.clear()
@@ -156,6 +171,8 @@ class QueueLog:
     """Records that are not wanted after some time, by offset: wall milliseconds."""
     scheduled: dict[int, int] = field(default_factory=dict)
     """Records that are not wanted before some time, by offset: wall milliseconds."""
+    appended: dict[int, int] = field(default_factory=dict)
+    """Wall stamps, by offset."""
     together: dict[int, tuple[int, Sequence[Settle]]] = field(default_factory=dict)
     """Batches that are one entry with settlements, by first offset: the offset behind them, and the settlements."""
     counts: Counter[str] = field(default_factory=Counter)
@@ -172,7 +189,9 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
         before = {queue_id: _places(group) for queue_id, group in machine.queues.groups.items()}
         frontiers = {queue_id: group.frontier for queue_id, group in machine.queues.groups.items()}
         reserved = {queue_id: _reserved(group) for queue_id, group in machine.queues.groups.items()}
+        holders = {queue_id: set(group.leases.holders) for queue_id, group in machine.queues.groups.items()}
         answers = machine.apply(entry)
+        truth.appended.update(dict.fromkeys(range(entry.base_offset, entry.next_offset), entry.wall_ms))
         for offset, record, _ in stored([entry]):
             if record.expires_at_ms:
                 truth.expires[offset] = record.expires_at_ms
@@ -191,6 +210,15 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
                 mine = {at for at in before[op.group][0] - set(group.state.open) if at < op.below or at in op.offsets}
                 group.dropped |= mine | set(range(frontiers[op.group], op.below))
                 truth.counts["messages dropped for others of their group"] += answer.records
+            elif isinstance(op, Sweep) and isinstance(answer, Swept):
+                group = truth.groups[op.group]
+                known = before.get(op.group, (set(),))[0] | set(range(frontiers.get(op.group, 0), op.below))
+                _note_swept(truth, group, entry, op, answer, {offset for offset in known if offset < op.below})
+            elif isinstance(op, Grant) and isinstance(answer, Granted) and answer.lease:
+                group = truth.groups[op.group]
+                group.beside[answer.lease] = holders.get(op.group, set()) & group.state.leases.holders.keys() - {
+                    op.worker
+                }
         for queue_id, state in machine.queues.groups.items():
             group = truth.groups.setdefault(queue_id, Group(state))
             if entry.kind is EntryKind.DATA and (done := reserved.get(queue_id, set()) - set(state.open)):
@@ -218,6 +246,18 @@ def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: Queu
         return settles
     assert isinstance(command, QueueCommand)
     return command.ops
+
+
+def _note_swept(truth: QueueLog, group: Group, entry: LogEntry, op: Sweep, answer: Swept, before: set[int]) -> None:
+    """`before`: the offsets that it is about, and that were not final before its entry."""
+    truth.counts[f"messages swept as {op.cause.name}"] += answer.records
+    if op.cause is Cause.OVERFLOWED:
+        group.dropped |= before - set(group.state.open)
+        group.kept.add(op.keep)
+    elif op.cause is Cause.PURGED:
+        group.purged |= before - set(group.state.open)
+    elif before:
+        group.aged.setdefault(max(before), entry.wall_ms)
 
 
 def _note_trimmed(truth: QueueLog, group: Group, entry: LogEntry, before: set[int], frontier: int | None) -> None:
@@ -303,6 +343,9 @@ def _note_settlements(
         group.accepted.setdefault((op.lease, offset), set()).add(SAID[op.kind])
         if status is Status.DUPLICATE:
             continue
+        if op.undelivered:
+            group.undelivered(offset)
+            truth.counts["messages given back unseen"] += 1
         if group.granted_in.get(op.lease) != entry.term:
             truth.counts["settlements under another leader"] += 1
         if op.kind is SettleKind.ACK:
@@ -321,6 +364,8 @@ def _note_ends(truth: QueueLog, group: Group, before: tuple[set[int], set[int]],
         group.parkings[offset] += 1
         group.parked_in[offset] = term
         truth.counts["messages parked"] += 1
+        if (parked := group.state.parked.get(offset)) and parked.reason in (*UNWORKED, TOO_MANY_DELIVERIES):
+            truth.counts[f"messages parked as {parked.reason}"] += 1
     for offset in sorted(before[0] - now[0] - acked):
         if offset in before[1] and offset in group.removed:
             continue  # it was parked, and stands among the dead letters
@@ -340,6 +385,7 @@ def lives(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queue]:
         if number not in eras:
             name = queue.name + (f" after seek {number}" if number else "")
             eras[number] = Queue(name, queue.attempts_max, queue.ordered, expiry_fails=queue.expiry_fails)
+            eras[number].deliveries_max = queue.deliveries_max
             eras[number].counts["-"] = {}
         return eras[number]
 

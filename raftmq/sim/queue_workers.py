@@ -151,7 +151,7 @@ class QueueWorkers:
                     return f"{where}: known up to {group.frontier} of {machine.next_offset}"
                 if left := unfinished(group, now_wall):
                     return f"{where}: offsets {left[:10]} of {len(left)} are not done"
-                if plan.settings.dead_letter_topic and (waiting := group.parked.unrouted(0, 10)):
+                if plan.settings.has_dead_letters and (waiting := group.parked.unrouted(0, 10)):
                     return f"{where}: dead letters {waiting} are not copied"
         return ""
 

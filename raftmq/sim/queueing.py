@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import field, replace
+from functools import partial
+from itertools import count
 from random import Random
 from typing import Any
 
@@ -38,6 +40,8 @@ TENDING = ("redrive", "redrive", "pause", "seek", "resume", "cancel", "peek")
 TIMEOUT_MS = 4_000
 LETTERS = "letters"
 """The topic of dead letters, in seeds that have one."""
+DEAD = "dead"
+"""The exchange that leads there, in some of them."""
 HONEST_HANDS = 32
 """Of a worker, when the run is over: what is left is done in few steps."""
 TOGETHER_AT_LAST = 8
@@ -134,6 +138,27 @@ def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
     return plans
 
 
+def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
+    """In half of the groups messages end without a worker's word, or turns are another matter; drawn apart, too."""
+    if rng.random() < 0.5:
+        return plan
+    settings = replace(
+        plan.settings,
+        message_ttl_ms=int(election_ms * rng.choice((0, 0.1, 0.5, 2))),
+        at_expiry=rng.choice(("drop", "park")),
+        at_overflow=rng.choice(("drop", "park")),
+        depth_counts_leased=rng.random() < 0.3,
+        deliveries_max=rng.choice((0, 1, 2)),
+        priority_turns=rng.choice((0, 3)),
+        single_active_worker=rng.random() < 0.25,
+    )
+    if not settings.depth and rng.random() < 0.4:
+        settings = replace(settings, max_depth_records=rng.choice((1, 5)), overflow="drop_oldest")
+    if settings.dead_letter_topic and rng.random() < 0.5:
+        settings = replace(settings, dead_letter_topic="", dead_letter_exchange=DEAD)
+    return replace(plan, settings=settings, tending=(*plan.tending, "purge") if rng.random() < 0.3 else plan.tending)
+
+
 def leave_alone(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, schedules: bool) -> list[QueuePlan]:
     """Groups without workers until a part of the run is over, while records come that are for later."""
     idle_ms = int(length_ms * rng.uniform(0.3, 0.8))
@@ -182,7 +207,11 @@ async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
             plan.settings.attempts_max,
             plan.settings.ordered_by_key,
             expiry_fails=plan.settings.expiry_is_failure,
+            deliveries_max=plan.settings.deliveries_max,
         )
+    if any(plan.settings.dead_letter_exchange for plan in plans):
+        await until_done(partial(task.client.exchanges.declare, DEAD, "fanout", timeout_ms=10_000))
+        await until_done(partial(task.client.exchanges.bind, DEAD, topic=LETTERS, timeout_ms=10_000))
 
 
 class Worker:
@@ -200,21 +229,24 @@ class Worker:
     async def work(self) -> None:
         """Session after session, until cancelled. Once the run is over it does its work honestly."""
         task, plan = self._task, self._plan
-        while True:
-            hands = HONEST_HANDS if task.stopping() else plan.hands
+        for session in count():
+            hands, name = HONEST_HANDS if task.stopping() else plan.hands, f"{task.name}/{session}"
             try:
                 async with task.client.queue(
-                    plan.topic, plan.group, worker=task.name, prefetch=max(plan.prefetch, hands),
+                    plan.topic, plan.group, worker=name, prefetch=max(plan.prefetch, hands),
                     unavailable_timeout_ms=plan.patience_ms,
                 ) as worker:  # fmt: skip
-                    await self._session(worker, hands)
+                    try:
+                        await self._session(worker, hands)
+                    finally:
+                        task.oracle.left_at[name] = self._now()
             except RaftmqError as error:
                 task.oracle.counts[f"worker {error.reason}"] += 1
                 await asyncio.sleep(0.05)
 
-    async def _session(self, worker: QueueWorker, count: int) -> None:
+    async def _session(self, worker: QueueWorker, most: int) -> None:
         self._worker = worker
-        hands = [asyncio.create_task(self._hand(worker)) for _ in range(count)]
+        hands = [asyncio.create_task(self._hand(worker)) for _ in range(most)]
         try:
             async with asyncio.timeout(self._plan.session_ms / 1000):
                 await asyncio.gather(*hands)
@@ -369,6 +401,8 @@ async def _tend(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_m
         case "seek":
             position: Any = rng.choice(("earliest", "latest", rng.randrange(20)))
             await queues.seek(plan.topic, plan.group, position, timeout_ms=TIMEOUT_MS)
+        case "purge":
+            await queues.purge(plan.topic, plan.group, timeout_ms=TIMEOUT_MS)
         case "resume":
             await queues.resume(plan.topic, plan.group, timeout_ms=TIMEOUT_MS)
         case "cancel":

@@ -405,6 +405,8 @@ class Queue:
     run."""
     expiry_fails: bool = True
     """An expired lease counts as a failure."""
+    deliveries_max: int = 0
+    """0: no limit."""
 
     @cached_property
     def by_message(self) -> dict[Message, list[Delivery]]:

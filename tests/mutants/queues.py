@@ -28,6 +28,8 @@ from raftmq.replica.partition_leader import PartitionLeader, SettledBatches
 from raftmq.replica.queues.group_leader import QueueGroupLeader
 from raftmq.replica.queues.peek import Peeked, PeekRequest
 from raftmq.replica.queues.requests import PublishRequest, SettleRequest
+from raftmq.replica.queues.sweeper import Sweeper
+from raftmq.replica.queues.worker_line import WorkerLine
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "queues"
@@ -37,6 +39,7 @@ ORDER = "tests/partition/queues/test_order_and_time.py"
 LETTERS = "tests/broker/test_dead_letters.py"
 KEEPING = "tests/partition/queues/test_keeping.py"
 ON_TIME = "tests/broker/test_queue_losses.py"
+TURNS = "tests/broker/test_queue_turns.py"
 TOGETHER = "tests/replica/test_verdicts_with_batch.py"
 
 
@@ -320,6 +323,66 @@ def letter_of_another(patch: Patch) -> None:
         if request.unrouted:
             found = [replace(one, record=found[0].record) for one in found]
         return found, following
+
+
+# -- what ends without a worker, and whose turn it is ------------------------------------------------------------------
+
+
+@mutant(AREA, ON_TIME, "test_a_leased_message_expires_when_it_comes_back_and_a_redriven_one_never")
+def expired_not_parked(patch: Patch) -> None:
+    """What expires is gone, though its group parks it."""
+    patch.setattr(QueueGroup, "lose", QueueGroup.close)
+
+
+@mutant(AREA, ON_TIME, "test_a_message_beside_the_log_has_its_own_age")
+def expired_too_young(patch: Patch) -> None:
+    """When the oldest message of a group expires, the others do, too."""
+
+    async def all_of_them(self: Sweeper, _first: int, _wall_ms: int) -> int:
+        return self._leader.next_offset
+
+    patch.setattr(Sweeper, "_first_since", all_of_them)
+
+
+@mutant(AREA, ON_TIME, "test_of_three_in_a_queue_of_two_the_second_comes_first")
+def granted_beyond_the_limit(patch: Patch) -> None:
+    """A grant does not wait until what is too much has gone."""
+    patch.setattr(Sweeper, "before_grant", lambda self, state, call: None)
+
+
+@mutant(AREA, ON_TIME, "test_releases_count_for_the_limit_unless_nobody_saw_the_message")
+def releases_without_limit(patch: Patch) -> None:
+    """A message comes back however often it was delivered."""
+
+    def coming_back(group: QueueGroup, offset: int, _error: str, now: Now) -> Status:
+        group.give_back(offset, now)
+        return Status.OK
+
+    patch.setattr(ops, "_come_back", coming_back)
+
+
+@mutant(AREA, ON_TIME, "test_what_does_not_fit_an_answer_was_not_delivered")
+def unseen_delivery_counted(patch: Patch) -> None:
+    """A message that nobody has seen counts as delivered."""
+
+    @instead(patch, ops, "settle")
+    def settling(settle: Any, group: QueueGroup, op: Any, now: Now) -> Any:
+        return settle(group, replace(op, undelivered=False), now)
+
+
+@mutant(AREA, TURNS, "test_a_priority_holds_for_a_record_that_has_just_come")
+def granted_before_priorities_are_read(patch: Patch) -> None:
+    """What is ready is granted, whatever has come since."""
+    patch.setattr(Sweeper, "urgent_below", lambda self, state: 0)
+
+
+@mutant(AREA, TURNS, "test_the_worker_with_the_leases_is_active_under_the_next_leader")
+def active_worker_forgotten(patch: Patch) -> None:
+    """Under a new leader the first worker to ask is active, whoever has messages."""
+
+    @instead(patch, WorkerLine, "__init__")
+    def beginning(init: Any, self: WorkerLine, _leases: Leases) -> None:
+        init(self, Leases())
 
 
 # -- depth -------------------------------------------------------------------------------------------------------------

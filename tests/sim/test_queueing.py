@@ -18,18 +18,23 @@ from raftmq.settings import OverflowPolicy
 from raftmq.sim.ack_and_publish import ResultPlan
 from raftmq.sim.exhaustive import small_plan
 from raftmq.sim.plan import Plan, Step, draw
-from raftmq.sim.queueing import LETTERS, TENDING, QueuePlan
+from raftmq.sim.queueing import DEAD, LETTERS, TENDING, QueuePlan
 from raftmq.sim.retaining import POLICIES, DepthPlan
 from raftmq.sim.simulation import run_plan
 from tests.mutants.queues import (
     acknowledged_in_an_entry_of_its_own,
+    active_worker_forgotten,
+    expired_not_parked,
+    expired_too_young,
     key_order_ignored,
     known_work_published_again,
     letters_sent_under_new_ids,
     letters_taken_for_sent,
     partition_half_as_deep,
     refused_records_not_counted,
+    releases_without_limit,
     retry_not_counted,
+    unseen_delivery_counted,
     verdicts_told_taken,
 )
 from tests.sim import expect_clean
@@ -174,9 +179,31 @@ def test_what_is_parked_reaches_the_topic_of_dead_letters() -> None:
 
 def test_of_the_seeds_with_queues_some_have_dead_letters() -> None:
     settings = [queue.settings for seed in range(600) for queue in draw(seed).queues]
-    lettered = [setting for setting in settings if setting.dead_letter_topic]
+    lettered = [setting for setting in settings if setting.has_dead_letters]
     assert 0.2 < len(lettered) / len(settings) < 0.5
     assert {one.dead_letter_remove for one in lettered} == {False, True}
+
+
+def losing(seed: int) -> Plan:
+    """A dense plan of a queue with one active worker, whose messages end in every way, and go to an exchange."""
+    plan = dense(
+        seed, ordered_by_key=seed % 2 == 1, attempts_max=8, deliveries_max=1, message_ttl_ms=150, at_expiry="park",
+        max_depth_records=8, overflow="drop_oldest", depth_counts_leased=False, at_overflow="park", priority_turns=2,
+        single_active_worker=True, dead_letter_exchange=DEAD, dead_letter_remove=seed % 2 == 0,
+    )  # fmt: skip
+    queues = [replace(queue, tending=("redrive", "purge")) for queue in plan.queues]
+    return replace(plan, queues=queues, topics={**plan.topics, LETTERS: 1})
+
+
+def test_messages_end_without_a_worker_as_their_group_says() -> None:
+    expect_clean(
+        [run_plan(losing(seed)) for seed in range(2)],
+        *(f"messages swept as {cause}" for cause in ("EXPIRED", "OVERFLOWED", "PURGED")),
+        *(f"messages parked as {reason}" for reason in ("EXPIRED", "OVERFLOWED", "TOO_MANY_DELIVERIES")),
+        "messages given back unseen",
+        "dead letters copied",
+        "dead letters removed",
+    )
 
 
 def closed_when_released(patch: Patch) -> None:
@@ -202,6 +229,11 @@ BUGS: list[tuple[Callable[[Patch], None], Callable[[int], Plan], str]] = [
     (refused_records_not_counted, partial(shallow, overflow="reject"), "L16"),
     (letters_taken_for_sent, partial(lettered, remove=False), "Q9"),
     (letters_sent_under_new_ids, partial(lettered, remove=False), "Q9"),
+    (expired_not_parked, losing, "Q3"),
+    (unseen_delivery_counted, losing, "Q"),
+    (expired_too_young, losing, "Q11"),
+    (releases_without_limit, losing, "Q11"),
+    (active_worker_forgotten, losing, "Q12"),
 ]
 
 

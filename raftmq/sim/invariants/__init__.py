@@ -22,7 +22,8 @@ def all_invariants(nodes: dict[int, SimNode], oracle: Oracle, histories: Histori
         metadata.DeletedStays(), metadata.Incarnations(), groups.OnlyGrowing(), groups.OneOwner(),
         groups.EqualGroups(), clients.ClientHistory(), queues.ExclusiveToken(), queues.NoRedelivery(),
         queues.NoVanish(), queues.Attempts(), queues.LeasesApart(), queues.OnePlace(), queues.KeyOrder(),
-        queues.EffectivelyOnce(), queues.DeadLetters(), transactions.StableEnd(),
+        queues.EffectivelyOnce(), queues.DeadLetters(), queues.Limits(), queues.OneActiveWorker(),
+        transactions.StableEnd(),
         transactions.Decisions(histories), transactions.EqualCoordinators(),
     ]  # fmt: skip
 

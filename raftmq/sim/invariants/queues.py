@@ -1,4 +1,4 @@
-"""Q1 to Q9: deliveries of queue groups, by what workers were answered and by what the log says."""
+"""Q1 to Q9, Q11 and Q12: deliveries of queue groups, by what workers were answered and by what the log says."""
 
 from __future__ import annotations
 
@@ -10,13 +10,14 @@ from raftmq.ids import GroupId, LogIndex
 from raftmq.partition.machine import PartitionMachine
 from raftmq.partition.queues.checks import check_numbers
 from raftmq.partition.queues.group import Now
+from raftmq.partition.queues.ops import UNWORKED
 from raftmq.replica.replica import Replica
 from raftmq.sim.ack_and_publish import is_result
 from raftmq.sim.invariants.base import Final, Invariant, Sight
 from raftmq.sim.oracle import Partition, PublishedResults, named
-from raftmq.sim.queue_truth import Group, LetterOf, QueueOutcome, acknowledged
+from raftmq.sim.queue_truth import Group, LetterOf, QueueLog, QueueOutcome, acknowledged
 from raftmq.sim.retaining import stored
-from raftmq.testkit.history import Outcome, Value
+from raftmq.testkit.history import NEVER, Outcome, Value
 from raftmq.testkit.properties.findings import Findings
 from raftmq.testkit.properties.queues import (
     judge_results,
@@ -68,8 +69,8 @@ class NoRedelivery(Invariant):
 
 class NoVanish(Invariant):
     """Q3: nothing vanishes: in the end every record that a group began with was acknowledged by a worker, or nobody
-    knows whether it was, or it is parked. Exceptions: it was not wanted after some time; the group drops what fails too
-    often, or what is too much; somebody cancelled it before its time had come; a transaction acknowledged it; it was
+    knows whether it was, or it is parked. Exceptions: the group drops what has expired, what fails too often, or what
+    is too much; somebody purged it, or cancelled it before its time had come; a transaction acknowledged it; it was
     moved to the topic of dead letters (Q9); it waits for its time; the topic's rules, or those of another group,
     removed it first, unless it was scheduled. What is redriven is there again, however late it is."""
 
@@ -91,22 +92,24 @@ class NoVanish(Invariant):
         for offset in offsets:
             if offset in done or offset in state.open:
                 continue  # what is open is parked, or waits for its time: see ``queue_workers``
+            settings, has_expired = judged.plan.settings, offset in truth.expires or offset < state.expired_below
             self.require(
-                (offset in truth.expires and not group.drives[offset])
-                or judged.plan.settings.at_end == "drop"
+                (has_expired and not group.drives[offset] and settings.at_expiry == "drop")
+                or settings.at_end == "drop"
+                or offset in group.purged
                 or offset in group.cancelled
                 or offset in group.transacted
                 or offset in group.removed
-                or offset in group.dropped
+                or (offset in group.dropped and settings.at_overflow == "drop")
                 or (judged.can_skip and offset < truth.gone_below),
                 f"{judged.history.name}, {partition} offset {offset}: it is done, and no worker acknowledged it",
             )
 
 
 class Attempts(Invariant):
-    """Q4: the number of a delivery is the number of grants that the log has of its message, and failures are what
-    failed: retries that were accepted and leases that ran out. A message is parked exactly when its failures reach the
-    limit, or a worker parks it. Exceptions: groups that drop such a message; those for which a lease that runs out is
+    """Q4: the number of a delivery is the number of grants that the log has of its message, less those that were given
+    back unseen, and failures are what failed: retries that were accepted and leases that ran out. A message is parked
+    when its failures reach the limit, or a worker parks it; not before, but by Q11. Exceptions: groups that drop such a message; those for which a lease that runs out is
     no failure."""
 
     name = "Q4 attempts"
@@ -310,14 +313,15 @@ class DeadLetters(Invariant):
     """Q9: what is parked reaches the topic of dead letters: of every message that is parked in the end there is a copy,
     and as many as a leader has said that there are, each with its key, its value and a reason; so what is removed once
     it has been copied is never in neither place. There are no more copies of a message than times that it was parked,
-    and none of what never was. No exception: where a leader dies in between, the id of the copy has it stored once."""
+    and none of what never was. Where a leader dies in between, the id of the copy has it stored once. Exception: copies that
+    share a request with others may be there more often."""
 
     name = "Q9 dead letters"
 
     def final(self, final: Final) -> None:
         known: set[LetterOf] = set()
         for judged in final.queues:
-            if judged.plan.settings.dead_letter_topic:
+            if judged.plan.settings.has_dead_letters:
                 for partition in final.logs:
                     group = judged.groups.get(named(partition))
                     if group is not None:
@@ -333,8 +337,9 @@ class DeadLetters(Invariant):
             letters = final.letters.get(of, [])
             self.require(letters or offset not in group.state.parked.offsets, f"{of}: it is parked, and was not copied")
             said, most = group.routed[offset], group.parkings[offset]
+            alone = [] if judged.plan.settings.dead_letter_exchange else letters
             self.require(
-                said <= len(letters) <= most,
+                said <= len(letters) and sum(letter.reason not in UNWORKED for letter in alone) <= most,
                 f"{of}: it was parked {most} times, said to be copied {said} times, and copied {len(letters)} times: "
                 f"{letters}",
             )
@@ -342,10 +347,50 @@ class DeadLetters(Invariant):
             for letter in letters:
                 self.require(
                     (letter.key, letter.value) == (original.key, original.value)
-                    and letter.attempts > 0
+                    and (letter.attempts > 0 or letter.reason in UNWORKED)
                     and letter.failures <= letter.attempts
                     and letter.reason,
                     f"{of}: the copy is {letter}, the message {original.key!r}: {original.value!r}",
                 )
             copied.add(of)
         return copied
+
+
+class Limits(Invariant):
+    """Q11: a group loses what its settings say, and no more: nothing expires for its age before that is reached, by the
+    log's own stamps; of too many messages as many stay as the limit allows; and none is delivered more often than
+    allowed, for each time that it was redriven. No exception."""
+
+    name = "Q11 limits of a group"
+
+    def final(self, final: Final) -> None:
+        for judged in final.queues:
+            for partition, group in judged.groups.items():
+                self._check(f"{judged.history.name}, {partition}", judged, group, judged.truths[partition])
+
+    def _check(self, where: str, judged: QueueOutcome, group: Group, truth: QueueLog) -> None:
+        settings = judged.plan.settings
+        for offset, wall_ms in group.aged.items():
+            age_ms = wall_ms - truth.appended[offset]
+            self.require(0 < settings.message_ttl_ms <= age_ms, f"{where} offset {offset}: it expired at {age_ms} ms")
+        if not settings.max_depth_bytes:
+            self.require(group.kept <= {settings.max_depth_records}, f"{where}: only {sorted(group.kept)} were kept")
+        for (lease, offset), attempt in group.attempts.items() if settings.deliveries_max else ():
+            self.require(
+                attempt <= settings.deliveries_max * (1 + group.lives[lease, offset].drives),
+                f"{where} offset {offset}: lease {lease} is its delivery {attempt}",
+            )
+
+
+class OneActiveWorker(Invariant):
+    """Q12: in a group with one active worker, none is given messages of a partition while another has some, whoever
+    leads it. Exception: that one has begun to close."""
+
+    name = "Q12 one active worker"
+
+    def final(self, final: Final) -> None:
+        for judged in final.queues:
+            for delivery in judged.history.deliveries if judged.plan.settings.single_active_worker else ():
+                others = judged.groups[delivery.partition].beside[delivery.lease]
+                active = [name for name in others if final.oracle.left_at.get(name, NEVER) > delivery.time]
+                self.require(not active, f"{judged.history.name}, {delivery}: {sorted(active)} had messages, too")

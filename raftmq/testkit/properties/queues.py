@@ -194,7 +194,7 @@ def _parked(queue: Queue, found: Findings) -> None:
                 found.add(
                     f"{queue.name}, {delivery}: {settlement.kind} after {delivery.failures} failures did not park it"
                 )
-            if settlement.at_end and not is_last:
+            if settlement.at_end and not is_last and not 0 < queue.deliveries_max <= delivery.attempt:
                 found.add(f"{queue.name}, {delivery}: at its end after {delivery.failures + 1} failures of {limit}")
 
 
