@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from raftmq import status
 from raftmq.broker.queues.dead_letters import BATCH, DeadLetter, DeadLetters
 from raftmq.errors import NotLeader, UnknownTopic
 from raftmq.ids import GroupId, QueueId
@@ -80,13 +79,12 @@ class Node:
         self.parked = [one for one in self.parked if one.offset not in op.offsets]
         self.copied_before = [one for one in self.copied_before if one.offset not in op.offsets]
 
-    async def call(self, _name: str, request: Any, _context: object) -> broker_pb2.ProduceResponse:
+    async def call(self, _name: str, request: Any, _context: object) -> None:
         if any(record.value in self.refused for record in request.records):
             raise UnknownTopic("it is gone")
         if request.topic in self.silent:
             await self.silent[request.topic].wait()
         self.requests.append(request)
-        return broker_pb2.ProduceResponse()
 
 
 def letter(offset: int, **known: Any) -> Peeked:
@@ -284,11 +282,9 @@ async def test_a_letter_is_safe_only_if_every_topic_has_it(monkeypatch: pytest.M
     node = Node([keyed(0, b"a")], dead_letter_exchange="dead")
     with_exchange(node, a=["one", "two"])
 
-    async def call(_name: str, request: Any, _context: object) -> broker_pb2.ProduceResponse:
-        response = broker_pb2.ProduceResponse()
+    async def call(_name: str, request: Any, _context: object) -> None:
         if request.topic == "one":
-            response.results.add(error=status.to_message(UnknownTopic("it is gone")))
-        return response
+            raise UnknownTopic("it is gone")
 
     monkeypatch.setattr(node, "call", call)
     await node.look()
@@ -315,11 +311,13 @@ async def test_a_circle_ends_unless_a_worker_has_a_part_in_it() -> None:
 async def test_what_expired_together_is_sent_together_and_again_under_the_same_id() -> None:
     parked = [letter(offset, reason="EXPIRED", parked_tick=offset // 6) for offset in range(8)]
     node = Node(parked)
-    with_letters(node, 10_000)
+    with_letters(node, 10_000, partitions=8)
     await node.look()
     first, node.requests, node.parked = node.requests, [], parked[4:]
-    assert [b"".join(record.value for record in request.records) for request in first] == [b"0123", b"45", b"67"]
-    assert len({request.message_id for request in first}) == 3
+    batches = [decode_records(request.batch.header, request.batch.records) for request in first]
+    assert [b"".join(record.value for record in records) for records in batches] == [b"0123", b"45", b"67"]
+    assert {request.partition for request in first} == {partition_for_key(b"ann", 8)}
+    assert len({check_batch(request.batch, max_batch_bytes=10_000).message_id for request in first}) == 3
     await node.look()
     assert node.requests == first[1:]
 

@@ -47,7 +47,6 @@ class Copied(Queue):
         meanwhile, self.meanwhile = self.meanwhile, None
         if meanwhile is not None:
             await meanwhile()
-        return broker_pb2.ProduceResponse()
 
     def copy(self) -> None:
         """Once: what is parked meanwhile is left."""

@@ -38,6 +38,17 @@ def test_a_priority_holds_behind_a_backlog(queues: Queues) -> None:
     assert (values(answer.messages), answer.ready) == ([1, 0], 4 * AHEAD - 1)
 
 
+def test_a_call_that_acknowledges_and_takes_from_a_backlog_is_one_entry(queues: Queues) -> None:
+    """Each was followed by another, which told the group of as many further records."""
+    queues.declare()
+    for _ in range(100):
+        queues.send(*[0] * 100)
+    messages, index = queues.take(), queues.machine.applied_index
+    for _ in range(10):
+        messages = queues.take(acks=[message.token for message in messages])
+    assert queues.machine.applied_index == index + 10
+
+
 def test_low_priorities_get_their_turns(queues: Queues) -> None:
     queues.declare(priority_turns=3)
     queues.send(0, 1)

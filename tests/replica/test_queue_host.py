@@ -24,7 +24,7 @@ from raftmq.ports import BatchRow
 from raftmq.replica.queues import group_leader, lookahead
 from raftmq.replica.queues.group_leader import NOTHING, QueueGroupLeader
 from raftmq.replica.queues.local_queues import LocalQueues
-from raftmq.replica.queues.lookahead import AHEAD
+from raftmq.replica.queues.lookahead import AHEAD, STEP_AHEAD
 from raftmq.replica.queues.records import ENQUEUE_MAX, DecodedBatch, RecordCache, Records
 from raftmq.replica.queues.requests import ReceiveRequest
 from raftmq.replica.queues.settings import SettingsContext
@@ -322,16 +322,17 @@ async def _introduced(settings: QueueSettings) -> int:
 async def test_turns_hold_among_more_records_than_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
     """A tenant with a backlog, and another behind it."""
     monkeypatch.setattr(lookahead, "AHEAD", 100)
+    monkeypatch.setattr(lookahead, "STEP_AHEAD", 50)
     monkeypatch.setattr(lookahead, "AHEAD_MAX", 5_000)
     plain, fair = await _introduced(QueueSettings()), await _introduced(QueueSettings(fair_by="key"))
-    assert 100 <= plain < 200
+    assert 100 <= plain <= 200
     assert 5_000 <= fair <= 5_000 + _Ready.BATCH
 
 
 async def test_what_waits_for_others_of_its_key_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """A key with a long log, whose first record is not done, once took all of it into memory."""
     monkeypatch.setattr(lookahead, "WAITING_MAX", 1_000)
-    assert 1_000 <= await _introduced(QueueSettings(ordered_by_key=True)) < 1_000 + AHEAD + _Ready.BATCH
+    assert 1_000 <= await _introduced(QueueSettings(ordered_by_key=True)) < 1_000 + AHEAD + STEP_AHEAD + _Ready.BATCH
 
 
 class _Ready(_Leader):

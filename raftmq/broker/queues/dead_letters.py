@@ -38,7 +38,6 @@ from raftmq.partition.queues.group import RecordState
 from raftmq.partition.queues.offset_set import OffsetSet
 from raftmq.replica.queues.group_leader import QueueGroupLeader
 from raftmq.replica.queues.peek import Peeked, PeekRequest
-from raftmq.status import from_message
 
 INTERVAL_S = 1.0
 STUCK_S = 0.000_5
@@ -211,15 +210,13 @@ class DeadLetters:
         self, group: QueueGroupRecord, copies: Copies, name: str, run: Sequence[DeadLetter]
     ) -> RaftmqError | None:
         """Why the topic has not acknowledged all of these copies; None: it has."""
-        request = copies.request(name, self._view.cluster.image.topics.get(name), run)
-        try:
-            response = await self._calls.call(PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
-            error = next((from_message(part.error) for part in response.results if part.HasField("error")), None)
-        except RaftmqError as refusal:
-            error = refusal
-        if error is not None:
-            self._failed(group, error)
-        return error
+        for request in copies.requests(name, self._view.cluster.image.topics.get(name), run):
+            try:
+                await self._calls.call(PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
+            except RaftmqError as error:
+                self._failed(group, error)
+                return error
+        return None
 
     def _failed(self, group: QueueGroupRecord, error: RaftmqError) -> None:
         now = asyncio.get_running_loop().time()

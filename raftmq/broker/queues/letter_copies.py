@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from hashlib import blake2b
 from itertools import groupby
 
+from raftmq.broker.view import positions_by_partition
 from raftmq.errors import InvalidArgument, PreconditionFailed, Unroutable
 from raftmq.exchanges import Router
 from raftmq.frozen import frozen
@@ -27,6 +28,7 @@ from raftmq.records.batch import (
     TIMESTAMP_MAX_MS,
     make_batch,
     partition_for_key,
+    seal_batch,
 )
 from raftmq.v1 import broker_pb2, types_pb2
 
@@ -118,16 +120,33 @@ class Copies:
                 size += more
             yield run
 
-    def request(self, name: str, topic: TopicRecord | None, letters: Sequence[DeadLetter]) -> broker_pb2.ProduceRequest:
-        """Appends copies of one of the ``runs`` to the topic `name`, with as many of the headers as fit."""
-        first, message_id = letters[0], letters[0].message_id
-        if len(letters) > 1:
-            message_id += "+" + blake2b(repr([one.offset for one in letters]).encode(), digest_size=8).hexdigest()
-        records = [self._copy(letter, self._about(letter)) for letter in letters]
-        plain = broker_pb2.ProduceRequest(topic=name, records=records, message_id=message_id)
-        if topic is None or len(letters) > 1 or plain.ByteSize() + PLAIN_ROOM <= topic.settings.max_batch_bytes:
+    def requests(
+        self, name: str, topic: TopicRecord | None, run: Sequence[DeadLetter]
+    ) -> list[broker_pb2.ProduceRequest]:
+        """What appends copies of one of the ``runs`` to the topic `name`. Several go as batches, which nodes need not
+        take apart."""
+        if len(run) == 1:
+            return [self._alone(name, topic, run[0])]
+        digest = blake2b(repr([letter.offset for letter in run]).encode(), digest_size=8).hexdigest()
+        message_id, count = f"{run[0].message_id}+{digest}", 1 if topic is None else len(topic.partitions)
+        records = [self._copy(letter, self._about(letter)) for letter in run]
+        anywhere = {partition_for_key(message_id.encode(), count): range(len(records))}
+        return [
+            broker_pb2.ProduceRequest(
+                topic=name, partition=partition, batch=_batch([records[at] for at in positions], message_id)
+            )
+            for partition, positions in (positions_by_partition(records, count) or anywhere).items()
+        ]
+
+    def _alone(self, name: str, topic: TopicRecord | None, letter: DeadLetter) -> broker_pb2.ProduceRequest:
+        """With as many of the headers as fit."""
+        message_id = letter.message_id
+        plain = broker_pb2.ProduceRequest(
+            topic=name, records=[self._copy(letter, self._about(letter))], message_id=message_id
+        )
+        if topic is None or plain.ByteSize() + PLAIN_ROOM <= topic.settings.max_batch_bytes:
             return plain
-        about, key = self._about(first), first.record.key if first.record.HasField("key") else message_id.encode()
+        about, key = self._about(letter), letter.record.key if letter.record.HasField("key") else message_id.encode()
         partition = partition_for_key(key, len(topic.partitions))
         for headers, known_by in (
             (about, message_id),
@@ -135,7 +154,7 @@ class Copies:
             ((), message_id),
             ((), ""),
         ):
-            batch = make_batch([self._copy(first, headers)], message_id=known_by, codec=types_pb2.CODEC_ZSTD)
+            batch = make_batch([self._copy(letter, headers)], message_id=known_by, codec=types_pb2.CODEC_ZSTD)
             if batch.header.ByteSize() + len(batch.records) <= topic.settings.max_batch_bytes:
                 return broker_pb2.ProduceRequest(topic=name, partition=partition, batch=batch)
         return plain  # it will be refused, and that is logged
@@ -181,3 +200,15 @@ class Copies:
         for name, value in added:
             record.headers.add(name=name, value=value.encode())
         return record
+
+
+def _batch(copies: Sequence[types_pb2.Record], message_id: str) -> types_pb2.RecordBatch:
+    """As ``make_batch``, of records that are within all limits."""
+    header = types_pb2.BatchHeader(
+        count=len(copies),
+        first_timestamp_ms=copies[0].timestamp_ms,
+        last_timestamp_ms=copies[-1].timestamp_ms,
+        message_id=message_id,
+        priority=max(record.priority for record in copies),
+    )
+    return seal_batch(header, types_pb2.RecordSet(records=copies).SerializeToString())

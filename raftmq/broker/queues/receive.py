@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from operator import itemgetter
 from random import Random
 from typing import Any
 
@@ -54,6 +55,7 @@ LIMIT_MS = 10_000
 TOKEN_VERSION = 1
 _TOKEN = struct.Struct(f">BIQQ{SECRET_BYTES}s")
 _PARTITION = struct.Struct(">BI")
+_CONTENT = struct.Struct(f">{_PARTITION.size}xQQ{SECRET_BYTES}s")
 _SUCCESS = frozenset({Status.OK, Status.DUPLICATE})
 """Of these a response says nothing."""
 
@@ -76,9 +78,23 @@ def unpack_token(token: bytes) -> DeliveryToken:
     return DeliveryToken(lease, offset, secret)
 
 
+def unpack_tokens(tokens: Sequence[bytes]) -> list[DeliveryToken]:
+    """As ``unpack_token``, without a call of a Python function for each."""
+    return list(map(partial(tuple.__new__, DeliveryToken), _CONTENT.iter_unpack(b"".join(tokens))))
+
+
+def common_partition(tokens: Sequence[bytes]) -> PartitionId | None:
+    """The partition of `tokens`, if there are some, and all are tokens of the same: the usual case, found at once."""
+    copied = tokens[:]
+    if set(map(len, copied)) != {_TOKEN.size} or len(set(map(itemgetter(slice(_PARTITION.size)), copied))) != 1:
+        return None
+    version, partition = _PARTITION.unpack_from(copied[0])
+    return PartitionId(partition) if version == TOKEN_VERSION else None
+
+
 def add_statuses(response: Any, statuses: Sequence[Status]) -> None:
     """What became of the tokens of a request, by position, in its response."""
-    if all(found in _SUCCESS for found in statuses):
+    if _SUCCESS.issuperset(statuses):
         return
     expired = status.to_message(LeaseExpired("the lease is over: another worker may have the message"))
     for position, found in enumerate(statuses):
@@ -146,7 +162,7 @@ class ReceiveMethod:
         leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
         statuses = None
         if request.acks:
-            acks = SettleRequest([unpack_token(token) for token in request.acks], SettleKind.ACK, limit_ms)
+            acks = SettleRequest(unpack_tokens(request.acks), SettleKind.ACK, limit_ms)
             statuses, received = await leader.ack_and_receive(acks, asked)
         else:
             received = await leader.receive(asked)
@@ -172,17 +188,13 @@ class ReceiveMethod:
     def _answer(partition: int, received: Received, header: Any) -> queue_pb2.ReceiveResponse:
         lasts, waited = milliseconds(received.lease_ms), milliseconds(received.waited_ms)
         response = queue_pb2.ReceiveResponse(header=header, lease=lasts, waited=waited, ready=received.ready)
-        add, secret = response.messages.add, received.secret
+        # Assigning fields takes less time than naming them as arguments, and `record` is copied only once.
+        add, secret, pack = response.messages.add, received.secret, partial(_TOKEN.pack, TOKEN_VERSION, partition)
         for lease, offset, record, attempt, failures, wall_ms in received.deliveries:
-            add(
-                partition=partition,
-                offset=offset,
-                token=pack_token(partition, lease, offset, secret),
-                record=record,
-                attempt=attempt,
-                failures=failures,
-                append_time_ms=wall_ms,
-            )
+            message = add()
+            message.partition, message.offset, message.token = partition, offset, pack(lease, offset, secret)
+            message.attempt, message.failures, message.append_time_ms = attempt, failures, wall_ms
+            message.record.CopyFrom(record)
         return response
 
     # -- any partition -----------------------------------------------------------------------------------------------
@@ -323,6 +335,8 @@ def _check_acks(request: queue_pb2.ReceiveRequest) -> None:
     """Raises InvalidArgument."""
     if len(request.acks) > ACKS_MAX:
         raise InvalidArgument(f"{len(request.acks)} tokens, at most {ACKS_MAX}", field="acks")
+    if common_partition(request.acks) == request.partition:
+        return
     for position, token in enumerate(request.acks):
         if partition_of(token, position, "acks") != request.partition:
             raise InvalidArgument("is of another partition", field=f"acks[{position}]")

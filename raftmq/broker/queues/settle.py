@@ -25,7 +25,7 @@ from raftmq.broker.fields import check_transaction, duration_ms, expect_named, m
 from raftmq.broker.methods import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, receipt_of
 from raftmq.broker.queues.groups import QueueGroupMethods
-from raftmq.broker.queues.receive import add_statuses, lease_ms_of, partition_of, unpack_token
+from raftmq.broker.queues.receive import add_statuses, common_partition, lease_ms_of, partition_of, unpack_tokens
 from raftmq.broker.view import MetadataView
 from raftmq.consumer_groups.types import TopicPartition
 from raftmq.errors import InvalidArgument, RaftmqError
@@ -88,8 +88,11 @@ class SettleMethods:
         expect_named(request, group="group")
         _check(request)
         positions_of: dict[PartitionId, list[int]] = {}
-        for position, token in enumerate(request.tokens):
-            positions_of.setdefault(partition_of(token, position), []).append(position)
+        if (common := common_partition(request.tokens)) is not None:
+            positions_of[common] = list(range(len(request.tokens)))
+        else:
+            for position, token in enumerate(request.tokens):
+                positions_of.setdefault(partition_of(token, position), []).append(position)
         for number, positions in positions_of.items():
             if number >= len(topic.partitions):
                 raise InvalidArgument("is of no partition of this topic", field=f"tokens[{positions[0]}]")
@@ -107,7 +110,7 @@ class SettleMethods:
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]").group
         record = self._groups.group(request.topic, request.group)
-        tokens = [unpack_token(token) for token in request.tokens]
+        tokens = unpack_tokens(request.tokens)
         group, timeout_ms = await self._view.queues.group(partition, record), context.within(LIMIT_MS)
         left_ms: int | None = None
         if isinstance(request, queue_pb2.ExtendRequest):
@@ -188,7 +191,7 @@ class SettleMethods:
         topic = self._view.topic(request.topic)
         partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]")
         record = self._groups.group(request.topic, request.group)
-        tokens = [unpack_token(token) for token in request.tokens]
+        tokens = unpack_tokens(request.tokens)
         timeout_ms = context.within(_publish_timeout_ms(request))
         acks = SettleRequest(tokens, SettleKind.ACK, timeout_ms, processed_keys=tuple(request.processed_keys))
         if not topic.settings.deletes:

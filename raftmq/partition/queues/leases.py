@@ -57,6 +57,15 @@ class Lease:
         at = bisect_left(self.offsets, offset)
         return at if at < len(self.offsets) and self.offsets[at] == offset else None
 
+    def outstanding_mask(self, offsets: array[int]) -> int:
+        """The positions of `offsets`, which ascend; 0 unless each is outstanding, and there once."""
+        first = bisect_left(self.offsets, offsets[0]) if offsets else 0
+        if self.offsets[first : first + len(offsets)] == offsets:
+            mask = (1 << len(offsets)) - 1 << first
+        else:
+            mask = sum(1 << position for position in set(map(self.position, offsets)) if position is not None)
+        return mask if (mask & self.outstanding).bit_count() == len(offsets) else 0
+
     def settle(self, mask: int, kind: int) -> None:
         """Settle the positions in `mask`, which are outstanding."""
         self.outstanding &= ~mask

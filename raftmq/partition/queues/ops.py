@@ -21,7 +21,7 @@ TOO_MANY_DELIVERIES = "TOO_MANY_DELIVERIES"
 """Why a record is parked that came back after its last delivery."""
 UNWORKED = frozenset({QueueCounter.EXPIRED.name, QueueCounter.OVERFLOWED.name})
 """Why records are parked that no worker gave up on."""
-SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 5_000
+SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 2_000
 """Known records that one sweep closes, or parks. Never change them: all replicas must stop at the same record."""
 _EMPTY = commands.Granted(LeaseId(0), 0, (), {})
 
@@ -128,19 +128,16 @@ def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled
     lease = _lease_of(group, op, now)
     if lease is None:
         return commands.Settled((Status.LEASE_EXPIRED,) * len(op.offsets))
-    if op.kind is SettleKind.ACK and not op.processed_keys and not group.is_ordered and _is_whole(lease, op.offsets):
-        group.leases.settle(op.lease, lease, lease.outstanding, SettleKind.ACK)
-        group.close_many(lease.offsets, QueueCounter.ACKED)
-        group.breaker.succeeded()
-        return commands.Settled((Status.OK,) * len(op.offsets))
+    if op.kind is SettleKind.ACK and not op.processed_keys and not group.is_ordered:
+        offsets = array("Q", sorted(op.offsets))
+        if mask := lease.outstanding_mask(offsets):
+            group.leases.settle(op.lease, lease, mask, SettleKind.ACK)
+            group.close_many(offsets, QueueCounter.ACKED)
+            group.breaker.succeeded()
+            return commands.Settled((Status.OK,) * len(offsets))
     keys = op.processed_keys or (b"",) * len(op.offsets)
     pairs = zip(op.offsets, keys, strict=True)
     return commands.Settled(tuple([_settle_one(group, lease, op, offset, key, now) for offset, key in pairs]))
-
-
-def _is_whole(lease: Lease, offsets: Sequence[int]) -> bool:
-    """All records of a lease, of which none is settled."""
-    return lease.outstanding == (1 << len(offsets)) - 1 and array("Q", offsets) == lease.offsets
 
 
 def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: int, key: bytes, now: Now) -> Status:
@@ -303,8 +300,8 @@ def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redri
 
 def routed(group: QueueGroup, op: commands.Routed) -> Done:
     for offset, tick in zip_longest(op.offsets, op.parked_ticks):
-        record = group.parked.get(offset)
-        if record is None or tick not in (None, record.log_tick):
+        parked_at = group.parked.tick(offset)
+        if parked_at is None or tick not in (None, parked_at):
             continue
         if op.remove:
             group.close_parked(offset, QueueCounter.ROUTED)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -13,7 +14,7 @@ from raftmq.ids import WallMs
 from raftmq.internal.v1 import queues_pb2
 from raftmq.partition.queues.offset_set import WIDTH as PAGE
 from raftmq.partition.queues.offset_set import OffsetSet, members
-from raftmq.protobuf import from_message, to_fields
+from raftmq.protobuf import from_message
 
 # -- attributes --------------------------------------------------------------------------------------------------------
 
@@ -135,6 +136,13 @@ class ParkedRecord:
     """It was copied to the dead-letter topic."""
 
 
+@lru_cache(16)
+def _parked_row(reason: str, error: str, log_tick: int, wall_ms: int, routed: bool) -> bytes:
+    """Thousands that are parked at once have the same."""
+    row = queues_pb2.QueueParkedRow(reason=reason, error=error, log_tick=log_tick, wall_ms=wall_ms, routed=routed)
+    return row.SerializeToString()
+
+
 class Parked:
     """The parked records of a group. Many have the same cause: each text is kept once, with how many have it."""
 
@@ -156,6 +164,10 @@ class Parked:
             return None
         reason, error = self._texts[self._cause[offset]]
         return ParkedRecord(reason, error, self._log_tick[offset], WallMs(self._wall_ms[offset]), offset in self.routed)
+
+    def tick(self, offset: int) -> int | None:
+        """The log tick at which it was parked; None: it is not."""
+        return self._log_tick[offset] if offset in self.offsets else None
 
     def add(self, offset: int, record: ParkedRecord) -> None:
         text = (record.reason, record.error)
@@ -205,8 +217,10 @@ class Parked:
 
     def encode(self, offset: int) -> bytes | None:
         """The row of a record; None: it is not parked."""
-        record = self.get(offset)
-        return None if record is None else queues_pb2.QueueParkedRow(**to_fields(record)).SerializeToString()
+        if offset not in self.offsets:
+            return None
+        texts = self._texts[self._cause[offset]]
+        return _parked_row(*texts, self._log_tick[offset], self._wall_ms[offset], offset in self.routed)
 
     @staticmethod
     def decode(value: bytes) -> ParkedRecord:

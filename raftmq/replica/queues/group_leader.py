@@ -235,22 +235,22 @@ class QueueGroupLeader:
         unreadable: list[int] = []
         offsets = iter(granted.offsets)
         again, lease, records = granted.again, granted.lease, self.leader.records
-        batch = None
-        for number in offsets:
-            offset = Offset(number)
-            if batch is None or not batch.base_offset <= offset < batch.next_offset:
+        batch, base, after = None, 0, 0
+        for offset in offsets:
+            if batch is None or not base <= offset < after:
                 try:
-                    batch = await records.at(offset)
+                    batch = await records.at(Offset(offset))
                 except OffsetOutOfRange:
                     batch = None
                     continue
                 if batch is None:
                     raise NotLeader("a record that was granted is not here: leadership has moved on")
+                base, after = batch.base_offset, batch.next_offset
             if not batch.is_readable:
-                unreadable.append(number)
+                unreadable.append(offset)
                 continue
             attempt, failures = again.get(offset, (1, 0))
-            record = batch.records[offset - batch.base_offset]
+            record = batch.records[offset - base]
             deliveries.append(Delivery(lease, offset, record, attempt, failures, batch.wall_ms))
             # Not the mean size of its batch: several large ones would exceed what a client takes.
             max_bytes -= record.ByteSize()

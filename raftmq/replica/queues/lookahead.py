@@ -68,7 +68,9 @@ class Lookahead:
         """Go on where calls for `wanted` messages would leave too few, or cannot be served without the records before
         `urgent`."""
         missing = wanted + AHEAD - state.ready
-        if missing <= 0 and state.settings.is_fair:
+        if missing > 0:
+            missing += STEP_AHEAD  # or each call would be followed by an entry that replaces what it took
+        elif state.settings.is_fair:
             missing = min(wanted + AHEAD_MAX - state.ready, STEP_AHEAD)
         missing = max(missing, min(urgent - state.frontier, AHEAD))
         if missing > 0 and len(state.waiting) < WAITING_MAX:

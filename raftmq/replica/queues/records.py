@@ -245,33 +245,33 @@ def unpack_held(offset: Offset, held: bytes) -> DecodedBatch:
 
 def enqueue_op(queue: QueueId, settings: QueueSettings, first: Offset, batches: Sequence[DecodedBatch]) -> Enqueue:
     """The op that makes the records of `batches` from `first` on known to a group, at most ENQUEUE_MAX."""
-    records: list[tuple[int, types_pb2.Record]] = []
+    records: list[types_pb2.Record] = []
     hidden: list[int] = []
-    following = first
     for batch in batches:
         # The first one may begin with known records: behind a record that is held comes the batch that it is from.
-        records += [found for found in enumerate(batch.records, batch.base_offset) if found[0] >= following]
+        at = first + len(records)
+        records += batch.records[at - batch.base_offset : first + ENQUEUE_MAX - batch.base_offset]
         if batch.is_hidden:
-            hidden += range(max(following, batch.base_offset), batch.next_offset)
-        following = batch.next_offset
-    if len(records) > ENQUEUE_MAX:
-        del records[ENQUEUE_MAX:]
-        following = Offset(first + ENQUEUE_MAX)
-        hidden = [offset for offset in hidden if offset < following]
-    keys = [key_hash(record) for _, record in records] if settings.ordered_by_key else ()
-    lanes = [lane_hash(record, settings.fair_by) for _, record in records] if settings.fair_by else ()
-    options = [found for offset, record in records if (found := delivery_options(Offset(offset), record))]
+            hidden += range(at, first + len(records))
+        if len(records) == ENQUEUE_MAX:
+            break
+    keys = [key_hash(record) for record in records] if settings.ordered_by_key else ()
+    lanes = [lane_hash(record, settings.fair_by) for record in records] if settings.fair_by else ()
+    options = [
+        delivery_options(Offset(offset), record)
+        for offset, record in enumerate(records, first)
+        if record.priority or record.deliver_at_ms or record.expires_at_ms
+    ]
+    following = Offset(first + len(records))
     return Enqueue(queue, first, following, keys if any(keys) else (), lanes if any(lanes) else (), options, hidden)
 
 
-def delivery_options(offset: Offset, record: types_pb2.Record) -> DeliveryOptions | None:
-    """Priority and times of a record; None: it has none.
+def delivery_options(offset: Offset, record: types_pb2.Record) -> DeliveryOptions:
+    """Priority and times of a record.
 
     The values are cut to the limits of the API: the records of a batch are not checked when it is appended, and an op
     beyond the limits would halt every replica.
     """
-    if not (record.priority or record.deliver_at_ms or record.expires_at_ms):
-        return None
     return DeliveryOptions(
         offset, min(record.priority, PRIORITY_MAX), _time(record.deliver_at_ms), _time(record.expires_at_ms)
     )  # fmt: skip

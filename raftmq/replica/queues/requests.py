@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import NamedTuple
 
 from raftmq.frozen import frozen
-from raftmq.ids import LeaseId, Offset, ProducerId, QueueId
+from raftmq.ids import LeaseId, ProducerId, QueueId
 from raftmq.partition.queues.commands import Settle
 from raftmq.partition.queues.commands import SettleKind as SettleKind
 from raftmq.partition.queues.group import GroupCounts
@@ -39,7 +41,7 @@ class Delivery(NamedTuple):
     """A message that is leased to a worker."""
 
     lease: int
-    offset: Offset
+    offset: int
     record: types_pb2.Record
     attempt: int
     failures: int
@@ -141,8 +143,11 @@ class PublishRequest:
 
 def by_lease(tokens: Sequence[DeliveryToken]) -> Leases:
     leases: Leases = {}
-    for position, (lease, _, secret) in enumerate(tokens):
-        leases.setdefault((lease, secret), []).append(position)
+    first = 0
+    for lease, run in groupby(map(itemgetter(0, 2), tokens)):
+        after = first + len(list(run))
+        leases.setdefault(lease, []).extend(range(first, after))
+        first = after
     return leases
 
 
