@@ -13,6 +13,7 @@ nodes:
     peer_port: 9501            # the other nodes (gRPC)
     http_port: 9601            # /metrics for Prometheus, /healthz and /readyz
     kafka_port: 9701           # clients that speak Kafka's protocol; without it: none
+    amqp_port: 9801            # RabbitMQ's clients (AMQP 0-9-1); without it: none
     data: data/n1              # this node's directory, relative to this file
     rack: a                    # replicas of a partition are put into different racks, if there are enough
     # bind: 0.0.0.0            # listen here instead of on `host` (needs `insecure: true`, see below)
@@ -27,6 +28,7 @@ nodes:
     peer_port: 9502
     http_port: 9602
     kafka_port: 9702
+    amqp_port: 9802
     data: data/n2
     rack: b
 
@@ -36,6 +38,7 @@ nodes:
     peer_port: 9503
     http_port: 9603
     kafka_port: 9703
+    amqp_port: 9803
     data: data/n3
     rack: c
 
@@ -67,6 +70,7 @@ limits:
   # free_space_bytes: 1073741824    # ... a node takes no records; 0: it never refuses
   # queue_cache_bytes: 67108864     # messages of queues, decoded for whoever is given them next
   # queue_held_bytes: 67108864      # of a partition: what queues need of a log that is trimmed
+  # temporary_queue_bytes: 268435456 # messages of RabbitMQ's clients in queues that do not last, per node
   # max_topics: 10000               # of the cluster; one more is refused
   # max_partitions: 20000           # of all topics together
 

@@ -178,7 +178,7 @@ class NodeCore(ReplicaEvents):
         self._queue_maintenance = QueueMaintenance(
             self.queues, self.replicas, self._queue_groups, self._partitions_with_queues, limits.queue_held_bytes
         )
-        forward = Forwarder(self._forward).own
+        forward = self.forward = Forwarder(self._forward).own
         self.controller = Controller(cluster, formation.cluster_id, self.host, forward)
         self._reconciler = Reconciler(self.replicas, self.controller.is_current)
         me = registration(config, self.me, store.identity.boot_count)

@@ -22,7 +22,7 @@ import traceback
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import structlog
 import uvloop
@@ -64,6 +64,9 @@ from raftmq.tls.node import PLAIN_TEXT, NodeTls, Security
 from raftmq.tls.pem import CertificateError
 from raftmq.version import __version__
 
+if TYPE_CHECKING:
+    from raftmq.amqp.port import AmqpPort
+
 _log = structlog.get_logger(__name__)
 
 EXIT_STORAGE_FAILED = 70
@@ -95,7 +98,8 @@ class Node:
         self._closers = AsyncExitStack()
         self._security: Security = PLAIN_TEXT
         self._plain_text = PlainTextClients()
-        self._kafka: KafkaPort | None = None
+        self._ports: list[KafkaPort | AmqpPort] = []
+        """For clients of other protocols."""
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
     # -- start and stop ----------------------------------------------------------------------------------------------
@@ -155,12 +159,12 @@ class Node:
         # At a port that accepts TLS and plain text each connection takes three descriptors.
         room = descriptors.for_clients(descriptors.limit(), len(config.peers)) // (3 if security.accepts_both else 1)
         port = config.entry.kafka_port
-        for_kafka = 0 if port is None else room // 4
+        for_kafka, for_amqp = (0 if other is None else room // 4 for other in (port, config.entry.amqp_port))
         server = ClientServer(
             str(config.client_bind),
             assembly.calls,
             max_message_bytes=config.cluster.limits.max_message_bytes,
-            max_connections=room - for_kafka,
+            max_connections=room - for_kafka - for_amqp,
             counts=self._counts,
             budget=assembly.host.budget,
             reflection=config.cluster.reflection,
@@ -177,19 +181,42 @@ class Node:
         await server.start()
         closers.push_async_callback(server.stop, CLIENT_GRACE_S)
         if port is not None:
-            self._kafka = KafkaPort(
+            kafka = KafkaPort(
                 config, port, assembly.kafka_address, for_kafka, assembly.calls, assembly.view, assembly.coordinator,
                 self._counts, security, self._plain_text,
             )  # fmt: skip
-            await self._kafka.start()
-            closers.push_async_callback(self._kafka.close, CLIENT_GRACE_S)
+            await self._open(kafka)
+        if any(node.amqp_port for node in config.cluster.nodes):
+            await self._serve_amqp(assembly, for_amqp)
         return server
+
+    async def _serve_amqp(self, assembly: NodeCore, connections_max: int) -> None:
+        """A cluster without such a port pays nothing for it, not even the imports."""
+        from raftmq.amqp.host import VirtualHost
+        from raftmq.amqp.parts import Parts
+        from raftmq.amqp.port import AmqpPort
+
+        config, links = self._config, self._observed.transport
+        assert links is not None
+        parts = Parts(config.cluster, assembly.view, assembly.calls, self._counts, assembly.forward, links.is_connected)
+        host = self._observed.amqp = VirtualHost(parts)
+        assembly.dead_letters.carrier = host.dead_letters.carrier
+        self._closers.push_async_callback(parts.cancel)
+        parts.spawn(host.run()).add_done_callback(self._upkeep_ended)
+        if (port := config.entry.amqp_port) is not None:
+            listen_at = config.entry.bind_host, port
+            await self._open(AmqpPort(host, listen_at, connections_max, self._security, self._plain_text))
+
+    async def _open(self, port: KafkaPort | AmqpPort) -> None:
+        self._ports.append(port)
+        await port.start()
+        self._closers.push_async_callback(port.close, CLIENT_GRACE_S)
 
     async def _renew_listeners(self, pages: Pages) -> None:
         """Take new certificates into use where gRPC does not do so by itself."""
         await pages.renew()
-        if self._kafka is not None:
-            await self._kafka.renew()
+        for port in self._ports:
+            await port.renew()
 
     def _waiting(self, reason: str) -> None:
         self._observed.waiting = reason
@@ -347,6 +374,8 @@ class Node:
     async def _forwarded(self, call: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
         if self._assembly is None:
             raise NotReady(self._observed.waiting or "this node is still starting")
+        if (amqp := self._observed.amqp) is not None and amqp.answers(call.method):
+            return peer_pb2.ForwardResponse(response=await amqp.answer(call.method, call.request))
         return await self._assembly.serve_forwarded(call)
 
 

@@ -351,16 +351,16 @@ class CallDispatcher:
         return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
 
     async def call_for_client(
-        self, counts: CallCounts, name: str, request: Message, context: CallContext, payer: str
+        self, counts: CallCounts, name: str, request: Message, context: CallContext, payer: str | None
     ) -> Any:
-        """As ``call``, for a client that speaks another protocol than gRPC: Kafka's, or HTTP with JSON. The call is
-        counted, and is in the audit log if it is administrative.
+        """As ``call``, for a client that speaks another protocol than gRPC: Kafka's, AMQP, or HTTP with JSON. The call
+        is counted, and is in the audit log if it is administrative.
 
         `payer`: whose quota the call uses. A client that is beyond it waits here: an error would be taken for a loss,
-        where a late answer slows it down.
+        where a late answer slows it down. None: several clients share the call, and have paid.
         """
-        is_limited = self.quotas.active
-        if is_limited:
+        payer = payer if self.quotas.active else None
+        if payer is not None:
             await self.quotas.until_admitted(payer, name, request.ByteSize())
         call = self.call(name, request, context)
         if self.authorizer is not None and name in self.authorizer.administrative:
@@ -371,7 +371,7 @@ class CallDispatcher:
             counts.add(name, error.reason)
             raise
         counts.add(name, "OK")
-        if is_limited:
+        if payer is not None:
             self.quotas.answered(payer, name, response.ByteSize())
             await self.quotas.until_paid(payer, name)
         return response

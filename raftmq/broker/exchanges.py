@@ -377,7 +377,7 @@ def _binding_of(wire: exchanges_pb2.Binding) -> Binding:
     return Binding(wire.topic, wire.exchange, wire.routing_key, tuple(headers), any_of, wire.label)
 
 
-def _wire(binding: Binding) -> exchanges_pb2.Binding:
+def wire_binding(binding: Binding) -> exchanges_pb2.Binding:
     wire = exchanges_pb2.Binding(
         routing_key=binding.routing_key,
         headers=[types_pb2.Header(name=name, value=value) for name, value in binding.headers],
@@ -397,7 +397,7 @@ def _info(exchange: ExchangeRecord, *, brief: bool = False) -> exchanges_pb2.Exc
         name=exchange.name,
         kind=exchanges_pb2.ExchangeKind.ValueType(exchange.kind),
         alternate_exchange=exchange.alternate,
-        bindings=() if brief else [_wire(binding) for binding in exchange.bindings],
+        bindings=() if brief else [wire_binding(binding) for binding in exchange.bindings],
         label=exchange.label,
     )
 
@@ -406,7 +406,7 @@ def _steps(steps: Iterable[Step]) -> list[exchanges_pb2.RouteStep]:
     return [
         exchanges_pb2.RouteStep(
             exchange=step.exchange,
-            bindings=[_wire(binding) for binding in step.bindings],
+            bindings=[wire_binding(binding) for binding in step.bindings],
             alternate_exchange=step.alternate,
         )
         for step in steps

@@ -112,6 +112,10 @@ class Quotas:
         await self._until_paid(client, method, _asked_of_request(method))
         self._take(client, method, size)
 
+    def owes(self, client: str, method: str) -> bool:
+        """Whether ``until_paid`` would wait."""
+        return method in FETCHING and self._worst(client, method, ("fetch_bytes_per_s",))[1] > 0
+
     async def until_paid(self, client: str, method: str) -> None:
         """Return when `client` may be sent more of what `method` answers."""
         if method in FETCHING:

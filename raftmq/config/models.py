@@ -91,6 +91,7 @@ class NodeEntry(Model):
     peer_port: Port
     http_port: Port
     kafka_port: Port | None = None
+    amqp_port: Port | None = None
     data: Annotated[Path, Field(strict=False), PlainSerializer(str)]
     """The data directory, which no other node may use. In the file the path is relative to the file; after loading it
     is absolute."""
@@ -163,6 +164,8 @@ class Limits(Model):
     free_space_bytes: Annotated[int, Field(ge=0)] = 1024 * MIB
     queue_cache_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
     queue_held_bytes: Annotated[int, Field(ge=0)] = 64 * MIB
+    temporary_queue_bytes: Annotated[int, Field(ge=MIB)] = 256 * MIB
+    """The limit for messages of AMQP's queues that live in a node's memory. Beyond it, their publishers wait."""
     max_topics: Annotated[int, Field(ge=1)] = 10_000
     max_partitions: Annotated[int, Field(ge=1)] = 20_000
 

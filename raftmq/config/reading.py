@@ -79,7 +79,7 @@ class _StrictLoader(yaml.SafeLoader):
         super().__init__(stream)
         self._flattened: set[yaml.MappingNode] = set()
 
-    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: Any) -> Any:  # versions of the stubs differ in it
         if self._depth >= self.DEPTH_MAX:
             mark = self.peek_event().start_mark  # type: ignore[no-untyped-call]
             raise yaml.composer.ComposerError(None, None, "this is nested too deeply", mark)

@@ -18,7 +18,8 @@ FIRST_PORT = 9401
 PEER_PORTS_FROM = 100
 HTTP_PORTS_FROM = 200
 KAFKA_PORTS_FROM = 300
-"""A node's peer port and http port are this much higher than its client port. The distance exceeds the number of nodes
+AMQP_PORTS_FROM = 400
+"""A node's other ports are this much higher than its client port. The distance exceeds the number of nodes
 that a machine can have."""
 
 
@@ -81,8 +82,11 @@ def _nodes(layout: Layout) -> Iterator[list[str]]:
             (f"data: {_scalar(data)}", "this node's directory, relative to this file"),
         ]
         kafka, rack = f"kafka_port: {port + KAFKA_PORTS_FROM}", f"rack: {'abc'[(number - 1) % 3]}"
+        amqp = f"amqp_port: {port + AMQP_PORTS_FROM}"
         if layout.is_local:
             keys.insert(-1, (kafka, "clients that speak Kafka's protocol; without it: none"))
+            if port + AMQP_PORTS_FROM <= 65535:
+                keys.insert(-1, (amqp, "RabbitMQ's clients (AMQP 0-9-1); without it: none"))
             keys.append((rack, "replicas of a partition are put into different racks, if there are enough"))
         lines = [f"{'    ' if i else '  - '}{key}" for i, (key, _) in enumerate(keys)]
         if number == 1:
@@ -90,6 +94,7 @@ def _nodes(layout: Layout) -> Iterator[list[str]]:
             if not layout.is_local:
                 lines.append(_commented(f"    # {rack}", "replicas go into different racks"))
                 lines.append(_commented(f"    # {kafka}", "clients that speak Kafka's protocol"))
+                lines.append(_commented(f"    # {amqp}", "RabbitMQ's clients (AMQP 0-9-1)"))
             lines += _MORE_OF_A_NODE
         yield lines
 
@@ -138,6 +143,7 @@ limits:
   # free_space_bytes: 1073741824    # ... a node takes no records; 0: it never refuses
   # queue_cache_bytes: 67108864     # messages of queues, decoded for whoever is given them next
   # queue_held_bytes: 67108864      # of a partition: what queues need of a log that is trimmed
+  # temporary_queue_bytes: 268435456 # messages of RabbitMQ's clients in queues that do not last, per node
   # max_topics: 10000               # of the cluster; one more is refused
   # max_partitions: 20000           # of all topics together
 

@@ -340,14 +340,16 @@ class Controller:
         """Raises ClusterTooOld, too."""
         await self.patiently(CREATE_INTERNAL_TOPIC[TopicKind.TRANSACTIONS], b"", timeout_ms)
 
-    async def catch_up(self, timeout_ms: int) -> None:
-        """Return when the image has all that was decided before this call, or `timeout_ms` are over, or no leader can
-        be asked. Never raises."""
+    async def catch_up(self, timeout_ms: int) -> bool:
+        """Return True when the image has all that was decided before this call; False when `timeout_ms` are over, or no
+        leader can be asked. Never raises."""
         with suppress(RaftmqError, TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
                 newest = int.from_bytes(await self.ask_leader(IMAGE_VERSION, b"", timeout_ms), "big")
                 while self.image.version < newest:
                     await self.change()
+                return True
+        return False
 
     async def ensure_secret(self, timeout_ms: int) -> None:
         """Have the cluster's secret made if there is none, and return when this node knows it. Raises NoLeader,

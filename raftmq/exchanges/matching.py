@@ -33,15 +33,20 @@ class Matcher:
         self._kind = exchange.kind
         self._direct: dict[str, list[Binding]] = {}
         self._root = _Place()
-        for position, binding in enumerate(exchange.bindings):
-            if self._kind is ExchangeKind.DIRECT:
-                self._direct.setdefault(binding.routing_key, []).append(binding)
-            elif self._kind is ExchangeKind.TOPIC:
-                self._root.add(words_of(binding.routing_key), position)
+        self._bindings: list[Binding] = []
+        for binding in exchange.bindings:
+            self.add(binding)
+
+    def add(self, binding: Binding) -> None:
+        if self._kind is ExchangeKind.DIRECT:
+            self._direct.setdefault(binding.routing_key, []).append(binding)
+        elif self._kind is ExchangeKind.TOPIC:
+            self._root.add(words_of(binding.routing_key), len(self._bindings))
+        self._bindings.append(binding)
 
     def fitting(self, routing_key: str, headers: Headers) -> Sequence[Binding]:
         """The bindings that fit, in the order in which they were added."""
-        bindings = self.exchange.bindings
+        bindings = self._bindings
         match self._kind:
             case ExchangeKind.DIRECT:
                 return self._direct.get(routing_key, ())

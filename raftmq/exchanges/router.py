@@ -61,7 +61,7 @@ class Router:
         topics: dict[str, None] = {}
         steps: list[Step] = []
         for name in turns:
-            step = self._step(name, routing_key, by_name)
+            step = self.step(name, routing_key, by_name)
             steps.append(step)
             topics.update((binding.topic, None) for binding in step.bindings if binding.topic)
             for further in (*(binding.exchange for binding in step.bindings), step.alternate):
@@ -70,7 +70,8 @@ class Router:
                     turns.append(further)
         return Route(tuple(topics), tuple(steps))
 
-    def _step(self, name: str, routing_key: str, headers: Mapping[str, list[bytes]]) -> Step:
+    def step(self, name: str, routing_key: str, headers: Mapping[str, list[bytes]]) -> Step:
+        """The turn of one exchange."""
         matcher = self._matchers.get(name)
         if matcher is None:
             matcher = self._matchers[name] = Matcher(self.exchanges[name])

@@ -219,7 +219,7 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
     Raises InvalidArgument, UnknownExchange, UnknownTopic, or PreconditionFailed (there are too many bindings).
     """
     known = _exchange(image, exchange, "exchange")
-    _check_binding(known, binding)
+    check_binding(known, binding)
     if binding.exchange:
         _exchange(image, binding.exchange, "binding.exchange")
     elif binding.topic not in image.topics:
@@ -254,7 +254,7 @@ def _exchange(image: MetadataImage, name: str, field: str) -> ExchangeRecord:
     return known
 
 
-def _check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
+def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
     """Raises InvalidArgument, also for a routing key or headers that this kind of exchange ignores: the caller probably
     meant an exchange of another kind."""
     if bool(binding.topic) == bool(binding.exchange):

@@ -19,6 +19,20 @@ ADVICE = {
         "its tokens are checked by the keys that were read last; without any, they are refused. Look at 'keys' of this "
         "issuer in cluster.yml, and whether the node reaches that address"
     ),
+    # -- RabbitMQ's clients
+    "amqp consumers cancelled": (
+        "their queue cannot be read, for the reason given; clients were told, and most consume anew by themselves. "
+        "'raftmq explain' looks at the queue"
+    ),
+    "amqp acknowledgements came too late": (
+        "this node could not extend their leases in time, as it was stalled or cut off, or the group was moved by "
+        "'raftmq queue seek': the messages are delivered again"
+    ),
+    "amqp queue gives way to another of its name": (
+        "nodes that could not reach each other have both made it, or a topic was given its name. Its messages are "
+        "gone, and its consumers were told. A durable queue is safe from that"
+    ),
+    "the amqp port failed with a bug": "one connection or queue is affected, and the node goes on. Report the trace",
     # -- transactions
     "transaction aborted": (
         "its program did not end it within the time limit that it had set: it has died, hangs, or needs a higher "

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from typing import TYPE_CHECKING
 
 from raftmq.assembly import NodeCore
 from raftmq.broker.cluster_service import SILENCE_MAX_MS
@@ -23,6 +24,9 @@ from raftmq.replica.replica import Replica
 from raftmq.rpc.server import InboundStats
 from raftmq.rpc.transport import GrpcTransport
 from raftmq.version import __version__
+
+if TYPE_CHECKING:
+    from raftmq.amqp.host import VirtualHost
 
 
 def collect(observed: NodeParts) -> Readings:
@@ -46,6 +50,8 @@ def collect(observed: NodeParts) -> Readings:
         open_ms = observed.assembly.transactions.open_ms()
         readings.put(metrics.TRANSACTIONS_OPEN, len(open_ms))
         readings.put(metrics.TRANSACTION_OLDEST, max(open_ms, default=0) / 1000)
+    if observed.amqp is not None:
+        _amqp(readings, observed.amqp)
     if observed.transport is not None:
         _links(readings, observed.transport)
     if observed.peers is not None:
@@ -71,6 +77,18 @@ def _node(readings: Readings, observed: NodeParts) -> None:
         )
         readings.put(metrics.NODE_BOOT_COUNT, identity.boot_count)
         readings.put(metrics.NODE_DISK_SUSPECT, identity.suspect)
+
+
+def _amqp(readings: Readings, host: VirtualHost) -> None:
+    channels = [channel for connection in host.connections for channel in connection.channels.values()]
+    readings.put(metrics.AMQP_CONNECTIONS, len(host.connections))
+    readings.put(metrics.AMQP_CONNECTIONS_BLOCKED, sum(not connection.is_reading for connection in host.connections))
+    readings.put(metrics.AMQP_CHANNELS, len(channels))
+    readings.put(metrics.AMQP_CONSUMERS, sum(len(channel.consuming.consumers) for channel in channels))
+    readings.put(metrics.AMQP_TEMPORARY_QUEUES, len(host.queues.in_memory))
+    readings.put(metrics.AMQP_TEMPORARY_QUEUE_BYTES, host.parts.bytes_in_memory)
+    for event, messages in host.parts.messages.items():
+        readings.put(metrics.AMQP_MESSAGES, messages, event)
 
 
 def _driver(readings: Readings, driver: Driver, busy_s: float) -> None:

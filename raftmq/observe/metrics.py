@@ -69,6 +69,15 @@ EXCHANGE_PUBLISHED = _counter("exchange_published_total", "Calls of Publish rout
 EXCHANGE_UNROUTABLE = _counter("exchange_unroutable_total", "Calls of Publish that reached no topic.", "exchange")
 EXCHANGE_APPENDED = _counter("exchange_appended_total", "Topics that took what was published, a call each.", "exchange")
 EXCHANGE_REFUSED = _counter("exchange_refused_total", "Topics that did not, or not all of it.", "exchange")
+AMQP_CONNECTIONS = _gauge("amqp_connections", "Connections at the port for RabbitMQ's clients.")
+AMQP_CONNECTIONS_BLOCKED = _gauge("amqp_connections_blocked", "Those that are not read, because their messages wait.")
+AMQP_CHANNELS = _gauge("amqp_channels", "Their channels.")
+AMQP_CONSUMERS = _gauge("amqp_consumers", "Their consumers.")
+AMQP_TEMPORARY_QUEUES = _gauge("amqp_temporary_queues", "Queues in this node's memory.")
+AMQP_TEMPORARY_QUEUE_BYTES = _gauge("amqp_temporary_queue_bytes", "What their messages take of it.")
+AMQP_MESSAGES = _counter(
+    "amqp_messages_total", "Messages of RabbitMQ's clients at this node, by what happened to them.", "event"
+)
 FETCHED_BATCHES = _counter("fetched_batches_total", "Batches given to consumers.", "topic")
 FETCHED_RECORDS = _counter("fetched_records_total", "Records given to consumers, in whole batches.", "topic")
 FETCHED_BYTES = _counter("fetched_bytes_total", "Payload bytes given to consumers.", "topic")

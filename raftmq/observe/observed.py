@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from raftmq.assembly import NodeCore
 from raftmq.config import NodeConfig
@@ -19,6 +20,9 @@ from raftmq.rpc.interceptor import CallCounts
 from raftmq.rpc.server import PeerServer
 from raftmq.rpc.transport import GrpcTransport
 from raftmq.tls.node import PLAIN_TEXT, Security
+
+if TYPE_CHECKING:
+    from raftmq.amqp.host import VirtualHost
 
 
 @dataclass(slots=True)
@@ -38,6 +42,7 @@ class NodeParts:
     space: SpaceWatch | None = None
     transport: GrpcTransport | None = None
     peers: PeerServer | None = None
+    amqp: VirtualHost | None = None
     is_serving: bool = False
     is_stopping: bool = False
     failure: str = ""

@@ -28,7 +28,7 @@ HOST = "127.0.0.1"
 PORTS = range(20_000, 32_000)
 """Lower than the ports that operating systems assign to outgoing connections: the port of a killed node must still be
 free when the node restarts."""
-PORTS_PER_NODE = 4
+PORTS_PER_NODE = 5
 _POLL_SECONDS = 0.05
 _CALL_TIMEOUT_MS = 2_000
 
@@ -102,6 +102,7 @@ def entry(
     *,
     rack: str | None = None,
     kafka_port: int | None = None,
+    amqp_port: int | None = None,
     advertised_client_port: int | None = None,
     peer_overrides: Mapping[int, Address] | None = None,
 ) -> NodeEntry:
@@ -114,6 +115,7 @@ def entry(
         peer_port=peer,
         http_port=http,
         kafka_port=kafka_port,
+        amqp_port=amqp_port,
         data=directory.resolve() / f"n{number}",
         rack=rack or f"rack-{number}",
         advertised_client_port=advertised_client_port,
@@ -135,7 +137,7 @@ def configuration(
     ports = free_ports(count * PORTS_PER_NODE, within)
     nodes = tuple(
         entry(
-            number, directory, (ports.pop(), ports.pop(), ports.pop()), kafka_port=ports.pop(),
+            number, directory, (ports.pop(), ports.pop(), ports.pop()), kafka_port=ports.pop(), amqp_port=ports.pop(),
             peer_overrides=None if peer_overrides is None else peer_overrides(number),
         )
         for number in range(1, count + 1)

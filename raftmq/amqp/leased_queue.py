@@ -1,0 +1,275 @@
+"""A queue whose messages are elsewhere, in a topic or in another node's memory, and are leased from there.
+
+    source ──receive, as many as consumers have room for──> consumers ──verdicts, many to a call──> source
+      ^──────────────── extend, for as long as a message has no verdict ──────────────┘
+
+All consumers that a queue has at this node are one worker. A message is leased before a client gets it, and stays so
+until its verdict is safe at the source. So whenever this node dies, each message is either acknowledged, or comes
+again: none is lost. One whose acknowledgement was under way at that moment comes again, too, as AMQP allows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Protocol, TypeVar
+
+import structlog
+
+from raftmq.amqp.declarations import LEASE_MS, Declared
+from raftmq.amqp.envelopes import Envelope
+from raftmq.amqp.parts import PAUSE_S, Parts, Progress
+from raftmq.amqp.queue import Message, Queue, Taker, Verdict
+from raftmq.errors import NotFound, RaftmqError
+
+_log = structlog.get_logger(__name__)
+
+T = TypeVar("T")
+RECEIVE_MAX = 1_000
+TOKENS_MAX = 10_000
+WAIT_MS = 10_000
+EXTEND_EVERY_S = LEASE_MS / 5_000
+SURPLUS_S = 0.2
+"""How long a message waits here whose consumer has lost its room meanwhile, as those do that share a channel's limit.
+"""
+PAUSE_MAX_S = 1.0
+_SENT = Envelope(b"\0\0", b"\0\0")
+
+
+class Source(Protocol):
+    """Where the messages are. All of it raises RaftmqError."""
+
+    @property
+    def identity(self) -> object:
+        """Differs from that of another queue of the same name."""
+
+    async def receive(self, worker: str, attempt: str, count: int, wait_ms: int) -> tuple[list[Message], int]:
+        """Lease messages, and tell how many more are ready. The same `attempt` again gets the same messages."""
+
+    async def leave(self, worker: str) -> None:
+        """End the worker's wait."""
+
+    async def settle(self, verdict: Verdict, tokens: Sequence[bytes]) -> int:
+        """Safe to repeat. Returns for how many it was too late."""
+
+    async def extend(self, tokens: Sequence[bytes]) -> None:
+        """For each token, all that was leased together with it."""
+
+    async def flush(self) -> None:
+        """Return when all has arrived that was published through this node."""
+
+    async def count(self, *, is_use: bool) -> int: ...
+
+    async def purge(self) -> int: ...
+
+
+@dataclass(slots=True, eq=False)
+class _Lease:
+    token: bytes
+    left: int
+    """Messages without a verdict that is safe."""
+    is_new: bool = True
+
+
+class LeasedQueue(Queue):
+    def __init__(
+        self, parts: Parts, key: str, declared: Declared, changed: Callable[[Queue], None], source: Source
+    ) -> None:
+        super().__init__(key, declared, changed)
+        self.source = source
+        self._parts = parts
+        self._worker = self._new_worker()
+        self._surplus: deque[Message] = deque()
+        self._leases: dict[_Lease, None] = {}
+        self._verdicts: dict[Verdict, list[Message]] = {}
+        self._settled = Progress()
+        self._has_returned = False
+        """Messages were put back since the last call for more."""
+        self._is_waiting = False
+        self._wanted = asyncio.Event()
+        self._pulling: asyncio.Task[None] | None = None
+        self._leaving: asyncio.Task[None] | None = None
+        self._settling: asyncio.Task[None] | None = None
+        self._extending: asyncio.Task[None] | None = None
+
+    def _new_worker(self) -> str:
+        return f"amqp-node-{self._parts.cluster.node_id}-{secrets.token_hex(4)}"
+
+    # -- messages in -------------------------------------------------------------------------------------------------
+
+    def feed(self) -> None:
+        while self._surplus and (taker := self.consumers.next()) is not None:
+            taker.take(self._surplus.popleft())
+        self._wanted.set()
+        if self._pulling is None and self.consumers:
+            self._pulling = self._parts.spawn(self._pull())
+
+    async def _pull(self) -> None:
+        try:
+            while self.consumers:
+                self._wanted.clear()
+                if self._has_returned:  # they come before the next ones
+                    self._has_returned = False
+                    await self._settled.caught_up()
+                elif self._surplus or not (room := self.consumers.room(RECEIVE_MAX)):
+                    await self._wait_for_room()
+                else:
+                    await self._receive(room)
+        except RaftmqError as error:
+            if not isinstance(error, NotFound):
+                _log.warning("amqp consumers cancelled", queue=self.key, reason=error.reason, detail=error.message)
+            self.end()
+        finally:
+            self._pulling = None
+            self._give_back()
+
+    async def _wait_for_room(self) -> None:
+        try:
+            async with asyncio.timeout(SURPLUS_S if self._surplus else None):
+                await self._wanted.wait()
+        except TimeoutError:
+            self._give_back()
+
+    async def _receive(self, room: int) -> None:
+        attempt = secrets.token_hex(8)
+        self._is_waiting = True
+        try:
+            received = await self._patiently(
+                lambda: self.source.receive(self._worker, attempt, room, WAIT_MS), lambda: bool(self.consumers)
+            )
+        finally:
+            self._is_waiting = False
+        if received is not None:
+            self._surplus += self._hold(received[0])
+            self.feed()
+
+    async def _patiently(self, ask: Callable[[], Awaitable[T]], is_wanted: Callable[[], bool]) -> T | None:
+        """The answer, however often it has to be asked for. None: it is wanted no more. Raises what will not pass."""
+        pause_s = PAUSE_S
+        while True:
+            try:
+                return await ask()
+            except RaftmqError as error:
+                if not error.retriable:
+                    raise
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+            if not is_wanted():
+                return None
+
+    def _hold(self, messages: list[Message]) -> list[Message]:
+        if messages:
+            lease = _Lease(messages[0].token, len(messages))
+            self._leases[lease] = None
+            for message in messages:
+                message.place = lease
+            self._extending = self._extending or self._parts.spawn(self._extend())
+        return messages
+
+    def delivered(self, message: Message) -> None:
+        message.envelope, message.body = _SENT, b""  # the source has them
+
+    def _give_back(self) -> None:
+        if self._surplus:
+            surplus, self._surplus = self._surplus, deque()
+            self.settle(Verdict.UNDELIVERED, surplus)
+
+    def remove(self, taker: Taker) -> None:
+        super().remove(taker)
+        self._wanted.set()
+        if not self.consumers and not self.is_gone:
+            self._leaving = self._leaving or self._parts.spawn(self._leave())
+
+    async def _leave(self) -> None:
+        """End the call that waits, and let the next worker be the active one."""
+        try:
+            if not self._is_waiting:
+                await self._settled.caught_up()  # the next one begins with what was put back
+            while not self.consumers:
+                with suppress(RaftmqError):
+                    await self.source.leave(self._worker)
+                if self._pulling is None or (await asyncio.wait({self._pulling}, timeout=PAUSE_S))[0]:
+                    return  # else it has overtaken the call that it was to end
+        finally:
+            self._leaving = None
+
+    # -- verdicts out ------------------------------------------------------------------------------------------------
+
+    def settle(self, verdict: Verdict, messages: Sequence[Message]) -> None:
+        self._verdicts.setdefault(verdict, []).extend(messages)
+        self._settled.begun += 1
+        if verdict is Verdict.REQUEUE or verdict is Verdict.UNDELIVERED:
+            self._has_returned = True
+        if self._settling is None:
+            self._settling = self._parts.spawn(self._settle_all())
+
+    async def _settle_all(self) -> None:
+        try:
+            while self._verdicts:
+                verdicts, self._verdicts, begun = self._verdicts, {}, self._settled.begun
+                for verdict, messages in verdicts.items():
+                    for at in range(0, len(messages), TOKENS_MAX):
+                        await self._settle(verdict, messages[at : at + TOKENS_MAX])
+                self._settled.reach(begun)
+        finally:
+            self._settling = None
+
+    async def _settle(self, verdict: Verdict, messages: Sequence[Message]) -> None:
+        tokens = [message.token for message in messages]
+        try:
+            late = await self._patiently(lambda: self.source.settle(verdict, tokens), lambda: not self.is_gone)
+        except RaftmqError as error:
+            late = 0 if isinstance(error, NotFound) else len(tokens)
+        if late and verdict is Verdict.ACK:
+            self._parts.messages["acknowledged_late"] += late
+            if self._parts.is_news("late", self.key):
+                _log.warning("amqp acknowledgements came too late", queue=self.key, messages=late)
+        for message in messages:
+            lease = message.place
+            lease.left -= 1
+            if not lease.left:
+                del self._leases[lease]
+
+    async def _extend(self) -> None:
+        try:
+            while self._leases and not self.is_gone:
+                await asyncio.sleep(EXTEND_EVERY_S)
+                tokens = [lease.token for lease in self._leases if not lease.is_new]
+                for lease in self._leases:
+                    lease.is_new = False
+                for at in range(0, len(tokens), TOKENS_MAX):
+                    with suppress(RaftmqError):  # there are further tries; and without a leader no lease runs
+                        await self.source.extend(tokens[at : at + TOKENS_MAX])
+        finally:
+            self._extending = None
+
+    # -- what channels ask -------------------------------------------------------------------------------------------
+
+    async def flush(self) -> None:
+        await self.source.flush()
+        if self._leaving is not None:
+            await asyncio.wait({self._leaving})
+        self._give_back()
+        await self._settled.caught_up()
+
+    async def get(self) -> tuple[Message | None, int]:
+        await self.flush()
+        worker, attempt = self._new_worker(), secrets.token_hex(8)
+        received = await self._patiently(lambda: self.source.receive(worker, attempt, 1, 0), lambda: not self.is_gone)
+        messages, ready = received or ([], 0)
+        if "x-single-active-consumer" in self.declared.arguments:
+            with suppress(RaftmqError):
+                await self.source.leave(worker)
+        return next(iter(self._hold(messages)), None), ready
+
+    async def count(self, *, is_use: bool = False) -> int:
+        await self.flush()
+        return await self._patiently(lambda: self.source.count(is_use=is_use), lambda: not self.is_gone) or 0
+
+    async def purge(self) -> int:
+        await self.flush()
+        return await self.source.purge()
