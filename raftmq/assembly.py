@@ -42,6 +42,7 @@ from raftmq.controller.quorum_watch import QuorumWatch
 from raftmq.controller.raft_group_admin import GROUP_METHODS, RaftGroupAdmin
 from raftmq.controller.reconciler import Reconciler
 from raftmq.controller.recovery import RECOVERY_METHODS, Recovery
+from raftmq.controller.unused import UNUSED_FOR, UnusedTopics
 from raftmq.coordinator.coordinator import Coordinator
 from raftmq.coordinator.positions import READ_POSITIONS, GroupPositions
 from raftmq.coordinator.transaction_ends import END_TRANSACTIONS, TransactionEnds
@@ -62,6 +63,7 @@ from raftmq.ids import (
 )
 from raftmq.internal.v1 import peer_pb2
 from raftmq.metadata.image import MetadataImage, is_vacant
+from raftmq.metadata.maps import differences
 from raftmq.ports import Channel, Clock, Frame, LeaderNotice, PeerInfo, SnapshotPart, Store, Transport
 from raftmq.protobuf import to_fields
 from raftmq.raft.config import RaftConfig
@@ -207,6 +209,7 @@ class NodeCore(ReplicaEvents):
         self.activity = Activity(host, self.controller, self.coordinator, clock, host.traffic, lambda: self.lag.known)
         copies = LogCopies(self.replicas, reader, limits.snapshot_bytes_per_s)
         self.calls = self._services(store, copies, rng, clock, security, plain_text_clients)
+        self._unused = UnusedTopics(self.controller, self.host, forward, self.calls.readers)
         self.dead_letters = DeadLetters(self.view, self.calls)
         self.lag: LagWatch = LagWatch(self.coordinator, self.calls, lambda: self.controller.image, clock)
 
@@ -309,6 +312,7 @@ class NodeCore(ReplicaEvents):
             self._acquaintances.run(),
             self.operations.run(),
             self._refilling.run(),
+            self._unused.run(),
             self.coordinator.run(),
             self._positions.run(),
             self.transactions.run(),
@@ -372,6 +376,8 @@ class NodeCore(ReplicaEvents):
             response = await self.epochs.handle(call.request)
         elif call.method == MEASURE_NODE:
             response = self._measuring.handle()
+        elif call.method == UNUSED_FOR:
+            response = self._unused.handle(call.request)
         elif call.method == READ_POSITIONS:
             response = await self._positions.handle(call.request, call.remaining_ms)
         elif call.method == END_TRANSACTIONS:
@@ -401,6 +407,8 @@ class NodeCore(ReplicaEvents):
 
     def group_progressed(self, group: Replica) -> None:
         self.folder.look(group)
+        if self._started:
+            self._unused.progressed(group)
         if group.id == CONTROLLER_GROUP and not self._image_due and self._started:
             # Not inside the pump, because following the image creates and removes groups.
             self._image_due = True
@@ -476,11 +484,11 @@ class NodeCore(ReplicaEvents):
 
     def _partitions_with_queues(self) -> list[GroupId]:
         image = self.controller.image
-        topics = {group.topic_id for group in image.queue_groups.values()}
-        found = [topic for topic in image.topics.values() if topic.topic_id in topics] if topics else []
-        return [partition.group for topic in found for partition in topic.partitions]
+        topics = map(image.topic_by_id, image.queue_groups_by_topic)
+        return [partition.group for topic in topics if topic is not None for partition in topic.partitions]
 
     def _adopt(self, image: MetadataImage) -> None:
+        self._unused.follow(self._image, image)
         self._image = image
         self._peers.follow(image, self._unreached())
         nodes = self._peers.dialled
@@ -578,12 +586,9 @@ def _tokens(config: NodeConfig) -> TokenVerifier | None:
 
 def _grown(before: MetadataImage, image: MetadataImage) -> list[GroupId]:
     """Return the partitions that were there `before`, of topics that have more partitions in `image`."""
-    if image.topics is before.topics:
-        return []
-    known = ((before.topics.get(name), topic) for name, topic in image.topics.items())
     return [
         partition.group
-        for old, topic in known
-        if old is not None and old is not topic and len(old.partitions) < len(topic.partitions)
+        for old, topic in differences(before.topics, image.topics)
+        if old is not None and topic is not None and len(old.partitions) < len(topic.partitions)
         for partition in old.partitions
     ]

@@ -22,7 +22,6 @@ from raftmq.metadata.events import Event, OperationKind
 from raftmq.metadata.features import CLUSTER_VERSION
 from raftmq.metadata.image import MetadataImage, TopicRecord
 from raftmq.metadata.placement import Candidate, place
-from raftmq.metadata.topics import loads
 from raftmq.raft.membership import majority
 from raftmq.raft.types import Membership
 
@@ -148,7 +147,7 @@ def _assign(story: _Story, cluster: ClusterConfig, disks: Mapping[NodeId, Replic
             placed: Sequence[Sequence[ReplicaId]] = [[disks[node] for node in nodes] for nodes in old]
         else:
             replicas = min(len(candidates), max(len(nodes) for nodes in old))
-            remaining = {node: load for node, load in loads(story.image).items() if node in disks}
+            remaining = {node: load for node, load in story.image.loads.items() if node in disks}
             placed = place(candidates, len(old), replicas, remaining)
         for partition, assigned in zip(topic.partitions, placed, strict=True):
             story.add(events.AssignmentChanged(partition.group, tuple(assigned)))

@@ -16,6 +16,7 @@ from raftmq.broker.queues.groups import settings_of
 from raftmq.broker.view import MetadataView
 from raftmq.errors import InvalidArgument
 from raftmq.ids import CONTROLLER_GROUP, Offset
+from raftmq.metadata.features import AMQP
 from raftmq.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.metadata.topics import AlterTopic, CreateTopic
 from raftmq.rpc.interceptor import told
@@ -25,6 +26,8 @@ from raftmq.v1 import admin_pb2
 CREATE_TOPIC = "/raftmq.v1.Admin/CreateTopic"
 TIMEOUT_MAX_MS = 60_000
 TOPICS_AT_ONCE = 1_000
+SIDE_BY_SIDE = 64
+"""Of one call: more would only wait for their elections, and use up their time."""
 
 
 class AdminService:
@@ -33,13 +36,15 @@ class AdminService:
         self._calls = calls
 
     def entries(self) -> dict[str, MethodHandler]:
+        create = by_controller(self.create_topic, _timeout_ms, name="topic")
+        alter = by_controller(self.alter_topic, _alter_limit_ms, name="topic")
         return {
-            "Admin.CreateTopic": by_controller(self.create_topic, _timeout_ms, name="topic"),
+            "Admin.CreateTopic": self._view.understood(create, AMQP, lambda new: new.queue_groups or _is_recent(new)),
             "Admin.CreateTopics": MethodHandler(self.create_topics, reads=False),
-            "Admin.AlterTopic": by_controller(self.alter_topic, _alter_limit_ms, name="topic"),
+            "Admin.AlterTopic": self._view.understood(alter, AMQP, _is_recent),
             "Admin.DeleteTopic": by_controller(self.delete_topic, name="topic"),
             "Admin.ListTopics": MethodHandler(self.list_topics, reads=True),
-            "Admin.DescribeTopic": MethodHandler(self.describe_topic, reads=True),
+            "Admin.DescribeTopic": MethodHandler(self.describe_topic, reads=True, target=self._touch_target),
             "Admin.DeleteRecords": MethodHandler(self.delete_records, reads=False, target=self._deletion_target),
             "Admin.SetQuota": MethodHandler(self.set_quota, reads=False, target=_quota_target),
             "Admin.DeleteQuota": by_controller(self.delete_quota),
@@ -60,7 +65,11 @@ class AdminService:
             context.within(_timeout_ms(request)),
             validate_only=request.validate_only,
         )
-        return admin_pb2.CreateTopicResponse(header=self._view.controller_header(), topic=self._view.topic_info(topic))
+        return admin_pb2.CreateTopicResponse(
+            header=self._view.controller_header(),
+            topic=self._view.topic_info(topic),
+            metadata_version=self._view.cluster.image.version,
+        )
 
     async def create_topics(
         self, request: admin_pb2.CreateTopicsRequest, context: CallContext
@@ -71,11 +80,17 @@ class AdminService:
             raise InvalidArgument(f"1 to {TOPICS_AT_ONCE} topics, not {len(request.topics)}", field="topics")
         inner = context.narrowed(max(1, context.remaining_ms - MARGIN_MS))
         results: dict[int, admin_pb2.CreateTopicResult] = {}
+
+        async def create_each(positions: Iterator[int]) -> None:
+            for position in positions:
+                results[position] = await self._result(request.topics[position], inner)
+
         for turn in _in_turns(request.topics):
-            created = await asyncio.gather(*(self._result(request.topics[position], inner) for position in turn))
-            results.update(zip(turn, created, strict=True))
+            shared = iter(turn)
+            await asyncio.gather(*(create_each(shared) for _ in turn[:SIDE_BY_SIDE]))
         return admin_pb2.CreateTopicsResponse(
-            header=self._view.controller_header(), results=[result for _, result in sorted(results.items())]
+            header=self._view.controller_header(),
+            results=[result for _, result in sorted(results.items())],
         )
 
     async def _result(self, request: admin_pb2.CreateTopicRequest, context: CallContext) -> admin_pb2.CreateTopicResult:
@@ -107,7 +122,8 @@ class AdminService:
         self, request: admin_pb2.DeleteTopicRequest, context: CallContext
     ) -> admin_pb2.DeleteTopicResponse:
         await self._view.cluster.delete_topic(request.name, context.within(DECISION_LIMIT_MS))
-        return admin_pb2.DeleteTopicResponse(header=self._view.controller_header())
+        version = self._view.cluster.image.version
+        return admin_pb2.DeleteTopicResponse(header=self._view.controller_header(), metadata_version=version)
 
     async def list_topics(
         self, request: admin_pb2.ListTopicsRequest, context: CallContext
@@ -117,9 +133,27 @@ class AdminService:
         topics = self._view.topics(request.include_internal)
         return admin_pb2.ListTopicsResponse(header=self._view.controller_header(), topics=topics)
 
+    def _touch_target(self, request: admin_pb2.DescribeTopicRequest) -> Target | None:
+        """Any node answers, but a topic that may be deleted for being unused is touched where that is decided."""
+        topic = self._view.cluster.image.topics.get(request.name) if request.touch else None
+        if topic is None or not topic.settings.unused_ms or self._view.cluster.controller() is None:
+            return None
+        return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+
+    async def _touch(self, name: str, context: CallContext) -> None:
+        """The controller's leader touches in turn with its decisions: a deletion comes before, and is then seen, or
+        knows of it. A quorum confirms the leader afterwards, because the next one begins all times anew."""
+        readers = self._calls.readers
+        readers.used(name)
+        if name in readers.last_ms and self._view.host.leads(CONTROLLER_GROUP):
+            await self._view.decide(lambda _: (), context)
+            await self._view.host.barrier(CONTROLLER_GROUP, context.within(DECISION_LIMIT_MS))
+
     async def describe_topic(
-        self, request: admin_pb2.DescribeTopicRequest, _context: CallContext
+        self, request: admin_pb2.DescribeTopicRequest, context: CallContext
     ) -> admin_pb2.DescribeTopicResponse:
+        if request.touch:
+            await self._touch(request.name, context)
         topic = self._view.topic_info(self._view.topic(request.name, "name"))
         return admin_pb2.DescribeTopicResponse(header=self._view.controller_header(), topic=topic)
 
@@ -161,6 +195,11 @@ class AdminService:
         await self._view.until_replayed(context)
         quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.cluster.image.quotas.items())]
         return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
+
+
+def _is_recent(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:
+    """Whether it has settings that came with cluster version 11."""
+    return bool(request.amqp_settings or request.unused.ByteSize())
 
 
 def _queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, QueueSettings], ...]:

@@ -351,8 +351,10 @@ class BrokerService:
         """A topic that is asked for by name and not known here is left out."""
         await self._view.until_replayed(context)
         image = self._view.cluster.image
-        records = {name for name, topic in image.topics.items() if topic.kind is TopicKind.RECORDS}
-        names = sorted(set(request.topics) & image.topics.keys()) if request.topics else sorted(records)
+        if request.topics:
+            names = sorted({name for name in request.topics if name in image.topics})
+        else:
+            names = sorted(name for name, topic in image.topics.items() if topic.kind is TopicKind.RECORDS)
         controller, _ = self._view.cluster.controller() or NOBODY
         return broker_pb2.GetMetadataResponse(
             header=self._view.controller_header(),

@@ -37,6 +37,7 @@ from raftmq.broker.quotas import Allowance, Quotas
 from raftmq.broker.routing import Forwarder, may_route_again, route
 from raftmq.broker.streams import Send, Stream
 from raftmq.controller.controller import Controller
+from raftmq.controller.unused import Readers
 from raftmq.errors import (
     DeadlineExceeded,
     NoLeader,
@@ -61,6 +62,12 @@ from raftmq.rpc.interceptor import CallCounts
 BACKSTOP_MS = 20
 """How long after its deadline a handler is cut off that has not ended by itself: those that do end know more."""
 CALLERS_CHECKED_EVERY_S = 2.0
+CATCH_UP_MS = 500
+_KNOWN_HERE_AFTERWARDS = frozenset(f"/raftmq.v1.Admin/{verb}Topic" for verb in ("Create", "Alter", "Delete"))
+"""A node that has handed one of these on answers when its own metadata shows what was done, or after `CATCH_UP_MS`:
+its caller's next question, whether the topic is there, mostly comes at once."""
+_USES_TOPIC = frozenset({"/raftmq.v1.Broker/Fetch", "/raftmq.v1.Queue/Receive"})
+"""While one of these is answered its topic is in use: see ``controller.unused``. All other ways to read call them."""
 
 Answer = Message | bytes
 """A response: bytes as another node wrote them, or a message that was made here."""
@@ -87,6 +94,7 @@ class CallDispatcher:
         self.admit_by(admission)
         self.authenticator = authenticator
         self.quotas = Quotas(cluster, time.monotonic)
+        self.readers = Readers()
         self._open: dict[Stream, None] = {}
 
     @property
@@ -197,10 +205,23 @@ class CallDispatcher:
         if node == self._cluster.node_id:
             return await self._handle(method, request, context)
         body = request.SerializeToString() if target.amended or data is None else data
-        return await self._hand_on(node, method, body, context)
+        answer = await self._hand_on(node, method, body, context)
+        if method.name in _KNOWN_HERE_AFTERWARDS:
+            await self._cluster.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
+        return answer
+
+    async def _as_reader(self, method: Method, request: Any, context: CallContext) -> Message:
+        topic = request.topic
+        self.readers.came(topic)
+        try:
+            answer: Message = await method.entry.handler(request, context)
+        finally:
+            self.readers.went(topic)
+        return answer
 
     def _handle(self, method: Method, request: Message, context: CallContext) -> Awaitable[Message]:
-        answer = method.entry.handler(request, context)
+        is_read = method.name in _USES_TOPIC
+        answer = self._as_reader(method, request, context) if is_read else method.entry.handler(request, context)
         if self.authorizer is None or method.name not in self.authorizer.special_answers:
             return answer
         return self.authorizer.answer(method.name, request, context.caller, answer)

@@ -21,7 +21,7 @@ from raftmq.broker.fields import duration_ms, expect_named
 from raftmq.broker.methods import MethodHandler, by_controller
 from raftmq.broker.produce import PLAIN_RECORDS_MAX, PRODUCE, TIMEOUT_MAX_MS
 from raftmq.broker.view import MetadataView, RoundRobin
-from raftmq.controller.controller import Decide
+from raftmq.controller.decisions import Decide
 from raftmq.errors import (
     InvalidArgument,
     MessageTooLarge,
@@ -35,6 +35,7 @@ from raftmq.exchanges import Route, Router, Step
 from raftmq.ids import CONTROLLER_GROUP
 from raftmq.metadata import exchanges as decisions
 from raftmq.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_routing_key
+from raftmq.metadata.features import AMQP
 from raftmq.metadata.image import MetadataImage, TopicRecord
 from raftmq.records.batch import (
     HEADER_NAME_BYTES_MAX,
@@ -46,6 +47,7 @@ from raftmq.records.batch import (
     partition_for_key,
 )
 from raftmq.rpc.interceptor import told
+from raftmq.rpc.turns import in_turn
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 
 PUBLISH = "/raftmq.v1.Exchanges/Publish"
@@ -278,10 +280,12 @@ class ExchangeService:
         self._publishing = publishing
 
     def entries(self) -> dict[str, MethodHandler]:
+        declare = by_controller(self.declare_exchange, name="exchange")
+        bind = by_controller(self.bind, exchange="exchange")
         return {
-            "Exchanges.DeclareExchange": by_controller(self.declare_exchange, name="exchange"),
+            "Exchanges.DeclareExchange": self._view.understood(declare, AMQP, lambda request: request.label),
             "Exchanges.DeleteExchange": by_controller(self.delete_exchange, name="exchange"),
-            "Exchanges.Bind": by_controller(self.bind, exchange="exchange"),
+            "Exchanges.Bind": self._view.understood(bind, AMQP, lambda request: request.binding.label),
             "Exchanges.Unbind": by_controller(self.unbind, exchange="exchange"),
             "Exchanges.ListExchanges": MethodHandler(self.list_exchanges, reads=True),
             "Exchanges.TraceRoute": MethodHandler(self.trace_route, reads=True),
@@ -335,12 +339,15 @@ class ExchangeService:
     ) -> exchanges_pb2.ListExchangesResponse:
         await self._view.until_replayed(context)
         image = self._view.cluster.image
-        names = set(request.names) & image.exchanges.keys() if request.names else image.exchanges.keys()
-        return exchanges_pb2.ListExchangesResponse(
-            header=self._view.controller_header(),
-            exchanges=[_info(image.exchanges[name], brief=request.brief) for name in sorted(names)],
-            metadata_version=image.version,
-        )
+        names = {name for name in request.names if name in image.exchanges} if request.names else image.exchanges.keys()
+        header = self._view.controller_header()
+        response = exchanges_pb2.ListExchangesResponse(header=header, metadata_version=image.version)
+        async for name in in_turn(sorted(names)):
+            info = response.exchanges.add()
+            info.CopyFrom(_info(image.exchanges[name], brief=True))
+            async for binding in in_turn(() if request.brief else image.exchanges[name].bindings):
+                info.bindings.append(_wire(binding))
+        return response
 
     async def trace_route(
         self, request: exchanges_pb2.TraceRouteRequest, context: CallContext

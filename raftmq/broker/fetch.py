@@ -235,6 +235,7 @@ async def subscribe(calls: CallDispatcher, stream: Stream) -> None:
 
     granting = asyncio.create_task(follow(), name="subscribe-credit")
     record_bytes = RECORD_BYTES
+    calls.readers.came(fetch.topic)  # also while it has no credit
     try:
         while await stream.unless_ended(credit.positive()):
             # Who grants a few records at a time must not cost a mebibyte each time. Hardly more is read in vain than
@@ -248,6 +249,7 @@ async def subscribe(calls: CallDispatcher, stream: Stream) -> None:
                 await stream.send(answer)
             fetch.offset = answer.next_offset
     finally:
+        calls.readers.went(fetch.topic)
         granting.cancel()
         await asyncio.wait({granting})
 

@@ -272,9 +272,9 @@ class GroupService:
         except RaftmqError:
             return  # calls that wait for the topic try again, and report the error in the end
 
-    def names(self) -> dict[int, str]:
+    def names(self) -> Mapping[int, str]:
         """Of all topics, by id."""
-        return {topic.topic_id: topic.name for topic in self._view.cluster.image.topics.values()}
+        return self._view.cluster.image.topic_names
 
     # -- Heartbeat -------------------------------------------------------------------------------------------------
 
@@ -287,13 +287,14 @@ class GroupService:
         self, request: groups_pb2.HeartbeatRequest, context: CallContext
     ) -> groups_pb2.HeartbeatResponse:
         at = self.coordinator_of(request.group, create=True)
-        ids = self._ids(at, request.group)
+        ids = self._ids(at, request)
         if not self._view.cluster.is_current():
             expect_known(request, ids)
         beat = beat_of(request, ids)
         wait_ms = min(heartbeat_wait_ms(request), max(0, context.remaining_ms - PENDING_INTERVAL_MS))
         standing = await self._coordinator.heartbeat(at, request.group, beat, wait_ms, context.within(LIMIT_MS))
-        names = {**self.names(), **standing.topics}
+        names = {key.topic_id: name for key in standing.assigned if (name := self.names().get(key.topic_id))}
+        names.update(standing.topics)
         response = groups_pb2.HeartbeatResponse(
             header=self._view.header(at),
             member_epoch=standing.epoch,
@@ -304,10 +305,12 @@ class GroupService:
         response.session_timeout.FromMilliseconds(standing.session_timeout_ms)
         return response
 
-    def _ids(self, at: GroupId, name: str) -> dict[str, int]:
-        """Of all topics, by name; those that the group knows first: this node's metadata may be behind."""
-        ids = {topic.name: topic.topic_id for topic in self._view.cluster.image.topics.values()}
-        group = self._coordinator.machine(at).groups.get(name)
+    def _ids(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> dict[str, int]:
+        """Of the topics that the member owns partitions of, by name; those that the group knows first: this node's
+        metadata may be behind."""
+        topics = self._view.cluster.image.topics
+        ids = {owned.topic: topics[owned.topic].topic_id for owned in request.owned if owned.topic in topics}
+        group = self._coordinator.machine(at).groups.get(request.group)
         return ids if group is None else ids | {topic.name: topic.topic_id for topic in group.facts.values()}
 
     # -- offsets ---------------------------------------------------------------------------------------------------

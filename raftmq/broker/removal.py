@@ -94,4 +94,4 @@ def _groups(image: MetadataImage, name: str) -> Iterator[QueueGroupRecord]:
     """The queue groups of a topic."""
     topic = image.topics.get(name)
     if topic is not None:
-        yield from (group for group in image.queue_groups.values() if group.topic_id == topic.topic_id)
+        yield from image.queue_groups_of(topic.topic_id)

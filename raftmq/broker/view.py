@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any, Protocol
 
 from raftmq.broker.deadlines import CallContext
-from raftmq.broker.methods import DECISION_LIMIT_MS
+from raftmq.broker.methods import DECISION_LIMIT_MS, MethodHandler, Responders
 from raftmq.consumer_groups.types import TopicPartition
-from raftmq.controller.controller import Controller, Decide
+from raftmq.controller.controller import Controller
+from raftmq.controller.decisions import Decide
 from raftmq.errors import InvalidArgument, NotReady, UnknownPartition, UnknownTopic
 from raftmq.ids import GroupId, NodeId, Offset, PartitionId, Term
+from raftmq.metadata.features import raised_to
 from raftmq.metadata.image import NodeRecord, PartitionRecord, TopicRecord
-from raftmq.metadata.queue_groups import QueueGroupRecord
 from raftmq.partition.message_ids import DEFAULT_WINDOW
 from raftmq.records.batch import HASH_SLOTS, partition_for_key
 from raftmq.records.state import TopicKind
@@ -65,9 +67,6 @@ class MetadataView:
         self.queues = queues
         self.transactions: TransactionParts
         """``assemble`` sets it."""
-        self._queue_groups: Mapping[int, QueueGroupRecord] = {}
-        self._backpressure_groups: dict[int, list[QueueGroupRecord]] = {}
-        """Those of them that apply back-pressure to producers, by topic."""
 
     # -- finding ---------------------------------------------------------------------------------------------------
 
@@ -125,17 +124,12 @@ class MetadataView:
 
     def append_limits(self, topic: TopicRecord) -> TopicLimits:
         """What `topic` and its queue groups that apply back-pressure ask of each append."""
-        groups = self.cluster.image.queue_groups
-        if groups is not self._queue_groups:
-            self._queue_groups, self._backpressure_groups = groups, {}
-            for _, group in sorted(groups.items()):
-                if group.settings.depth.holds_back:
-                    self._backpressure_groups.setdefault(group.topic_id, []).append(group)
+        groups = self.cluster.image.queue_groups_of(topic.topic_id)
         return TopicLimits(
             topic.settings.min_in_sync_replicas,
             topic.settings.max_batch_bytes,
             topic.settings.depth,
-            self._backpressure_groups.get(topic.topic_id, ()),
+            [group for group in groups if group.settings.depth.holds_back] if groups else (),
         )
 
     async def until_replayed(self, context: CallContext) -> None:
@@ -147,6 +141,21 @@ class MetadataView:
                 raise NotReady("this node has yet to learn from the controller which topics there are")
             await asyncio.sleep(REPLAY_PAUSE_MS / 1000)
             waited_ms += REPLAY_PAUSE_MS
+
+    def understood(self, entry: MethodHandler, version: int, needs: Callable[[Any], object]) -> MethodHandler:
+        """`entry`, a method of the controller, which refuses (ClusterTooOld) a request that `needs` fields of that
+        cluster version while an older node leads the controller: that one would pass over them, and report success."""
+        find = entry.target
+        assert find is not None
+
+        def target(request: Any) -> Responders:
+            image, leader = self.cluster.image, self.cluster.controller()
+            node = None if leader is None or image.cluster_version >= version else image.nodes.get(leader[0])
+            if node is not None and node.max_cluster_version < version and needs(request):
+                raised_to(version, image, ())
+            return find(request)
+
+        return replace(entry, target=target)
 
     async def decide(self, decide: Decide, context: CallContext) -> None:
         """Have the controller decide, as its leader. Raises as ``Controller.decide``."""

@@ -24,6 +24,7 @@ app = typer.Typer(help="Exchanges: declare, delete, bind, unbind, list, trace.",
 
 ExchangeArgument = Annotated[str, typer.Argument(metavar="EXCHANGE", help="The exchange's name.", show_default=False)]
 RoutingKeyOption = Annotated[str, typer.Option("--routing-key", "-k", metavar="KEY", help="Words between dots.")]
+LabelOption = Annotated[str, typer.Option(metavar="TEXT", help="Any text, which is kept and told again.")]
 
 
 @dataclass(frozen=True)
@@ -46,6 +47,7 @@ class Binding:
     ] = ""
     header: HeaderOption = None
     match: Annotated[HeaderMatchName, typer.Option(help="How many of the headers a record must have.")] = "all"
+    label: LabelOption = ""
 
 
 @app.command()
@@ -58,12 +60,13 @@ async def declare(
         typer.Option(help="What it looks at: equal keys, nothing, patterns of keys, or headers.", show_default=False),
     ],
     alternate: Annotated[str, typer.Option(metavar="EXCHANGE", help="Gets what no binding fits.")] = "",
+    label: LabelOption = "",
     as_json: JsonOption = False,
 ) -> None:
     """Declare an exchange; done already where there is an equal one."""
     async with target.client() as client:
         try:
-            declared = await client.exchanges.declare(name, kind, alternate=alternate)
+            declared = await client.exchanges.declare(name, kind, alternate=alternate, label=label)
         except AlreadyExists as error:
             explained = explain(error)
             hint = f"'raftmq exchange list' shows it; 'raftmq exchange delete {name}' makes way for another"
@@ -94,7 +97,7 @@ async def bind(target: Target, name: ExchangeArgument, binding: Binding, as_json
 @app.command()
 @client_command
 async def unbind(target: Target, name: ExchangeArgument, binding: Binding, as_json: JsonOption = False) -> None:
-    """End a binding: named as it was bound."""
+    """End a binding: named as it was bound; its label may be left out."""
     await _change(target, name, binding, as_json, ends=True)
 
 
@@ -109,6 +112,7 @@ async def _change(target: Target, name: str, binding: Binding, as_json: bool, *,
             routing_key=binding.routing_key,
             headers=headers,
             match=binding.match,
+            label=binding.label,
         )
     _show_change("unbound" if ends else "bound", exchange, as_json)
 

@@ -80,7 +80,7 @@ def _option(setting: Setting, option: str) -> Any:
     if setting.kind is Kind.CHOICE:
         choices: Any = Literal[tuple(word.replace("_", "-") for word in setting.choices)]
         return Annotated[choices | None, typer.Option(flag, help=setting.help)]
-    metavar = {Kind.BYTES: "BYTES", Kind.MILLISECONDS: "MS"}.get(setting.kind, "NUMBER")
+    metavar = {Kind.BYTES: "BYTES", Kind.MILLISECONDS: "MS", Kind.TEXT: "TEXT"}.get(setting.kind, "NUMBER")
     return Annotated[str | None, typer.Option(flag, help=setting.help, metavar=metavar)]
 
 

@@ -24,8 +24,9 @@ from raftmq.cli.runtime import (
     confirm,
 )
 from raftmq.cli.settings import show_settings, with_topic_settings
+from raftmq.client.admin import NewTopic
 from raftmq.client.types import PartitionOffsets, ProducerDescription, TopicDescription
-from raftmq.settings import TOPIC_SETTINGS
+from raftmq.settings import TOPIC_SETTINGS, QueueSettings
 
 app = typer.Typer(help="Topics: create, alter, list, describe, delete; who produces to them.", no_args_is_help=True)
 OfPartitionsOption = Annotated[
@@ -63,22 +64,34 @@ async def search(
 @with_topic_settings
 async def create(
     target: Target,
-    name: TopicArgument,
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="The topic's name; or several, with commas.", show_default=False)
+    ],
     partitions: Annotated[int, typer.Option(min=0, help="0: the cluster's default.")] = 0,
     replicas: Annotated[int, typer.Option(min=0, help="Copies of each partition; 0: the cluster's default.")] = 0,
     exist_ok: Annotated[
         bool, typer.Option("--exist-ok", help="A topic of this name that is there already stays as it is.")
     ] = False,
+    queue: Annotated[
+        list[str] | None, typer.Option(metavar="GROUP", help="With this queue group from the start; may be repeated.")
+    ] = None,
     *,
     changes: dict[str, Any],
     as_json: JsonOption = False,
 ) -> None:
     """Create a topic, and wait until each of its partitions has a leader."""
+    groups, done = dict.fromkeys(queue or (), QueueSettings()), "there is" if exist_ok else "created"
     async with target.client() as client:
+        if "," in name:
+            wanted = [NewTopic(one, partitions, replicas, changes, groups) for one in name.split(",")]
+            topics = await client.admin.create_topics(wanted, exist_ok=exist_ok)
+            said = "\n".join(f"{done} {_summary(topic)}" for topic in topics)
+            output.show_result([asdict(topic) for topic in topics], said, as_json=as_json)
+            return
         topic = await client.admin.create_topic(
-            name, partitions=partitions, replication_factor=replicas, exist_ok=exist_ok, **changes
+            name, partitions=partitions, replication_factor=replicas, queue_groups=groups, exist_ok=exist_ok, **changes
         )
-    output.show_result(asdict(topic), f"{'there is' if exist_ok else 'created'} {_summary(topic)}", as_json=as_json)
+    output.show_result(asdict(topic), f"{done} {_summary(topic)}", as_json=as_json)
 
 
 @app.command()
@@ -152,10 +165,15 @@ async def list_topics(target: Target, as_json: JsonOption = False) -> None:
 
 @app.command()
 @client_command
-async def describe(target: Target, name: TopicArgument, as_json: JsonOption = False) -> None:
+async def describe(
+    target: Target,
+    name: TopicArgument,
+    touch: Annotated[bool, typer.Option("--touch", help="Count this as a use: see the setting 'unused'.")] = False,
+    as_json: JsonOption = False,
+) -> None:
     """Show a topic's partitions: leaders, replicas, who is in sync, offsets."""
     async with target.look_up() as client:
-        topic = await client.admin.describe_topic(name)
+        topic = await client.admin.describe_topic(name, touch=touch)
         snapshot = await take_snapshot(client)
         # Only leaders know offsets.
         led = [described.partition for described in topic.partitions if described.leader is not None]

@@ -15,6 +15,7 @@ depends on the protocol, the record format and the errors, and on no code of the
 
 from raftmq.client import blocking
 from raftmq.client.access_rules import AccessRule, AccessRules
+from raftmq.client.admin import NewTopic
 from raftmq.client.client import Client, connect
 from raftmq.client.connection import AddressMap
 from raftmq.client.consumer import Consumer
@@ -85,6 +86,7 @@ __all__ = [
     "GroupConsumer",
     "Isolation",
     "NewRecord",
+    "NewTopic",
     "NodeDescription",
     "PartitionDescription",
     "PartitionOffsets",

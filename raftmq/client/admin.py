@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, TypedDict, Unpack
 
+from raftmq import status
 from raftmq.client import convert
 from raftmq.client.access_rules import RuleAdmin
 from raftmq.client.convert import checked, to_duration, unknown_option
+from raftmq.client.queue_admin import settings_to_proto
 from raftmq.client.retry import may_retry_read
 from raftmq.client.router import DEFAULT_TIMEOUT_MS
 from raftmq.client.types import ProducerDescription, QuotaDescription, TopicDescription
-from raftmq.errors import AlreadyExists
+from raftmq.errors import AlreadyExists, InvalidArgument
 from raftmq.schema import Value
-from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, OverflowPolicy
+from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, OverflowPolicy, QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2
 
 PAGE = 1_000
 """Most producers that are requested in a call."""
+TOPICS_AT_ONCE = 200
 LEADERS_TIMEOUT_MS = 10_000
 _ELSEWHERE = {
     "if_not_exists": "exist_ok",
@@ -52,6 +56,35 @@ def _chosen(parameters: Mapping[str, Any]) -> dict[str, Value]:
     }
 
 
+@dataclass(frozen=True, slots=True)
+class NewTopic:
+    """One of the topics of `Admin.create_topics`, with what `Admin.create_topic` takes."""
+
+    name: str
+    partitions: int = 0
+    replication_factor: int = 0
+    settings: Mapping[str, Value] = field(default_factory=dict)
+    """By their names: ``{"retention_ms": 60_000}``."""
+    queue_groups: Mapping[str, QueueSettings] = field(default_factory=dict)
+
+
+def _creation(topic: NewTopic, validate_only: bool, timeout_ms: int) -> admin_pb2.CreateTopicRequest:
+    """Raises InvalidArgument."""
+    request = checked(admin_pb2.CreateTopicRequest)(
+        name=topic.name,
+        partitions=topic.partitions,
+        replication_factor=topic.replication_factor,
+        validate_only=validate_only,
+        timeout=to_duration(min(timeout_ms, LEADERS_TIMEOUT_MS)),
+    )
+    TOPIC_SETTINGS.write(topic.settings, request)
+    if not isinstance(topic.queue_groups, Mapping):
+        raise InvalidArgument('has settings by name, as in {"work": QueueSettings()}', field="queue_groups")
+    for name, settings in topic.queue_groups.items():
+        request.queue_groups.append(checked(admin_pb2.NewQueueGroup)(name=name, settings=settings_to_proto(settings)))
+    return request
+
+
 class Admin(RuleAdmin):
     """``client.admin``. Reads are retried while their error allows it; changes only if they were surely not applied."""
 
@@ -80,6 +113,7 @@ class Admin(RuleAdmin):
         min_dirty_percent: int = 50,
         amqp_settings: str = "",
         unused_ms: int = 0,
+        queue_groups: Mapping[str, QueueSettings] | None = None,
         exist_ok: bool = False,
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
@@ -88,6 +122,8 @@ class Admin(RuleAdmin):
         """Create a topic and wait until every partition has a leader. 0: the cluster's default. `raftmq topic settings`
         and the manual explain the settings.
 
+        queue_groups: created with the topic, all or nothing: ``{"work": QueueSettings(lease_ms=5_000)}``.
+
         exist_ok: if there is a topic of this name, return it as it is, whatever its settings: a program that creates
         its topics may then run again. Otherwise AlreadyExists is raised.
 
@@ -95,14 +131,8 @@ class Admin(RuleAdmin):
         """
         parameters = locals()  # with every setting under its name
         _refuse(settings, self.create_topic)
-        request = checked(admin_pb2.CreateTopicRequest)(
-            name=name,
-            partitions=partitions,
-            replication_factor=replication_factor,
-            validate_only=validate_only,
-            timeout=to_duration(min(timeout_ms, LEADERS_TIMEOUT_MS)),
-        )
-        TOPIC_SETTINGS.write(_chosen(parameters), request)
+        topic = NewTopic(name, partitions, replication_factor, _chosen(parameters), queue_groups or {})
+        request = _creation(topic, validate_only, timeout_ms)
         try:
             answer = await self._write(lambda node: node.admin.CreateTopic, request, timeout_ms)
         except AlreadyExists:
@@ -110,9 +140,41 @@ class Admin(RuleAdmin):
                 raise
             await self._router.refresh_quietly()
             return await self._router.metadata.topic(name)
-        if not validate_only:
+        if not validate_only and not self._router.metadata.learn(name, answer.topic, answer.metadata_version):
             await self._router.refresh_quietly()
         return convert.topic(answer.topic)
+
+    async def create_topics(
+        self,
+        topics: Iterable[str | NewTopic],
+        *,
+        exist_ok: bool = False,
+        validate_only: bool = False,
+        timeout_ms: int = DEFAULT_TIMEOUT_MS,
+    ) -> tuple[TopicDescription, ...]:
+        """Create several topics, in much less time than one after the other, and return them in the order given. A name
+        stands for a topic with the cluster's defaults. `timeout_ms` applies to each 200 of them.
+
+        Not all or nothing: all are tried, and then the error of the first that has failed is raised, as by
+        `create_topic`, with the topic's name in ``error.metadata["topic"]``. With `exist_ok` the call may be repeated.
+        """
+        if isinstance(topics, str):
+            raise InvalidArgument("is a list of names or of NewTopic; create_topic takes one name", field="topics")
+        wanted = [NewTopic(topic) if isinstance(topic, str) else topic for topic in topics]
+        requests = [_creation(topic, validate_only, timeout_ms) for topic in wanted]
+        results: list[admin_pb2.CreateTopicResult] = []
+        for first in range(0, len(requests), TOPICS_AT_ONCE):
+            some = admin_pb2.CreateTopicsRequest(topics=requests[first : first + TOPICS_AT_ONCE])
+            results += (await self._write(lambda node: node.admin.CreateTopics, some, timeout_ms)).results
+        await self._router.refresh_quietly()
+        found: list[TopicDescription] = []
+        for topic, result in zip(wanted, results, strict=True):
+            error = status.from_message(result.error) if result.HasField("error") else None
+            if error is not None and not (exist_ok and isinstance(error, AlreadyExists)):
+                error.metadata["topic"] = topic.name
+                raise error
+            found.append(await self._router.metadata.topic(topic.name) if error else convert.topic(result.topic))
+        return tuple(found)
 
     async def alter_topic(
         self,
@@ -181,10 +243,10 @@ class Admin(RuleAdmin):
 
     async def delete_topic(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
         """Delete a topic with all its records. Raises UnknownTopic, and the errors of `create_topic`."""
-        await self._write(
-            lambda node: node.admin.DeleteTopic, checked(admin_pb2.DeleteTopicRequest)(name=name), timeout_ms
-        )
-        await self._router.refresh_quietly()
+        request = checked(admin_pb2.DeleteTopicRequest)(name=name)
+        answer = await self._write(lambda node: node.admin.DeleteTopic, request, timeout_ms)
+        if not self._router.metadata.learn(name, None, answer.metadata_version):
+            await self._router.refresh_quietly()
 
     async def delete_records(
         self, topic: str, before: Mapping[int, int], *, timeout_ms: int = DEFAULT_TIMEOUT_MS
@@ -211,9 +273,12 @@ class Admin(RuleAdmin):
         answer = await self._read(lambda node: node.admin.ListTopics, admin_pb2.ListTopicsRequest(), timeout_ms)
         return tuple(convert.topic(t) for t in sorted(answer.topics, key=lambda t: t.name))
 
-    async def describe_topic(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> TopicDescription:
-        """Raises UnknownTopic."""
-        request = checked(admin_pb2.DescribeTopicRequest)(name=name)
+    async def describe_topic(
+        self, name: str, *, touch: bool = False, timeout_ms: int = DEFAULT_TIMEOUT_MS
+    ) -> TopicDescription:
+        """`touch`: this counts as reading the topic, so that the time of its `unused_ms` begins anew. Raises
+        UnknownTopic."""
+        request = checked(admin_pb2.DescribeTopicRequest)(name=name, touch=touch)
         answer = await self._read(lambda node: node.admin.DescribeTopic, request, timeout_ms)
         return convert.topic(answer.topic)
 

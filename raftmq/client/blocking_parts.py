@@ -147,6 +147,7 @@ class BlockingAdmin(_Part[Admin]):
     """See `Admin`."""
 
     create_topic = waited(Admin.create_topic)
+    create_topics = waited(Admin.create_topics)
     alter_topic = waited(Admin.alter_topic)
     delete_topic = waited(Admin.delete_topic)
     delete_records = waited(Admin.delete_records)

@@ -26,6 +26,7 @@ class BindingDescription:
     headers: tuple[tuple[str, bytes], ...]
     """Headers that a record must have. An empty value matches any value."""
     match: HeaderMatchName
+    label: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +37,7 @@ class ExchangeDescription:
     """The exchange that gets records which no binding fits; empty: none."""
     bindings: tuple[BindingDescription, ...]
     """In the order in which they were added."""
+    label: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,6 +112,7 @@ class Exchanges(ClientPart):
         kind: ExchangeKindName,
         *,
         alternate: str = "",
+        label: str = "",
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> ExchangeDescription:
@@ -119,13 +122,14 @@ class Exchanges(ClientPart):
         "topic": bindings whose pattern fits the routing key (``orders.*.created``, ``orders.#``); "headers": bindings
         whose headers the record has.
         alternate: the exchange that gets records which no binding of this exchange fits.
+        label: any text of up to 4,096 bytes, which is kept and told again. An exchange that exists keeps its own.
 
         Raises InvalidArgument naming the field, UnknownExchange (the alternate), AlreadyExists (another has the name).
         """
         if kind not in _KINDS:
             raise InvalidArgument(f"kind is one of {', '.join(_KINDS)}, not {kind!r}", field="kind")
         request = checked(exchanges_pb2.DeclareExchangeRequest)(
-            name=name, kind=_KINDS[kind], alternate_exchange=alternate, validate_only=validate_only
+            name=name, kind=_KINDS[kind], alternate_exchange=alternate, label=label, validate_only=validate_only
         )
         answer = await self._change(lambda node: node.exchanges.DeclareExchange, request, timeout_ms)
         return _exchange(answer.exchange)
@@ -145,6 +149,8 @@ class Exchanges(ClientPart):
         routing_key: str = "",
         headers: Headers | Mapping[str, bytes] = (),
         match: HeaderMatchName = "all",
+        label: str = "",
+        brief: bool = False,
         validate_only: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> ExchangeDescription:
@@ -153,12 +159,15 @@ class Exchanges(ClientPart):
         routing_key: for direct exchanges, and for topic exchanges, where it is a pattern.
         headers, match: for headers exchanges: the headers that a record must have, "all" or "any" of them. An empty
         value matches any value of the header.
+        label: any text of up to 4,096 bytes. Bindings that differ only in it are two; a topic is still reached once.
+        brief: return the exchange without its bindings, of which there may be thousands.
 
         Raises InvalidArgument naming the field, UnknownExchange, UnknownTopic, PreconditionFailed (too many bindings).
         """
         request = checked(exchanges_pb2.BindRequest)(
             exchange=exchange,
-            binding=_binding(topic, to_exchange, routing_key, headers, match),
+            binding=_binding(topic, to_exchange, routing_key, headers, match, label),
+            brief=brief,
             validate_only=validate_only,
         )
         answer = await self._change(lambda node: node.exchanges.Bind, request, timeout_ms)
@@ -173,11 +182,14 @@ class Exchanges(ClientPart):
         routing_key: str = "",
         headers: Headers | Mapping[str, bytes] = (),
         match: HeaderMatchName = "all",
+        label: str = "",
+        brief: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> ExchangeDescription:
-        """Remove a binding, which is named as in `bind`. Raises UnknownExchange, UnknownBinding."""
+        """Remove a binding, which is named as in `bind`. Without a label, where there is no such binding, those go that
+        differ from it only by their labels. Raises UnknownExchange, UnknownBinding."""
         request = checked(exchanges_pb2.UnbindRequest)(
-            exchange=exchange, binding=_binding(topic, to_exchange, routing_key, headers, match)
+            exchange=exchange, binding=_binding(topic, to_exchange, routing_key, headers, match, label), brief=brief
         )
         answer = await self._change(lambda node: node.exchanges.Unbind, request, timeout_ms)
         return _exchange(answer.exchange)
@@ -219,14 +231,19 @@ def wire_headers(headers: Headers | Mapping[str, bytes]) -> list[types_pb2.Heade
 
 
 def _binding(
-    topic: str, to_exchange: str, routing_key: str, headers: Headers | Mapping[str, bytes], match: HeaderMatchName
+    topic: str,
+    to_exchange: str,
+    routing_key: str,
+    headers: Headers | Mapping[str, bytes],
+    match: HeaderMatchName,
+    label: str,
 ) -> exchanges_pb2.Binding:
     if bool(topic) == bool(to_exchange):
         raise InvalidArgument("name either a topic or an exchange that it leads to", field="topic")
     if match not in _MATCHES:
         raise InvalidArgument(f'match is "all" or "any", not {match!r}', field="match")
     binding = checked(exchanges_pb2.Binding)(
-        routing_key=routing_key, headers=wire_headers(headers), match=_MATCHES[match]
+        routing_key=routing_key, headers=wire_headers(headers), match=_MATCHES[match], label=label
     )
     if topic:
         binding.topic = topic
@@ -242,9 +259,12 @@ def _described(wire: exchanges_pb2.Binding) -> BindingDescription:
         wire.routing_key,
         tuple((header.name, header.value) for header in wire.headers),
         "any" if wire.match == exchanges_pb2.HEADER_MATCH_ANY else "all",
+        wire.label,
     )
 
 
 def _exchange(wire: exchanges_pb2.ExchangeInfo) -> ExchangeDescription:
     kind = cast("ExchangeKindName", _NAMES.get(wire.kind, "unknown"))
-    return ExchangeDescription(wire.name, kind, wire.alternate_exchange, tuple(map(_described, wire.bindings)))
+    return ExchangeDescription(
+        wire.name, kind, wire.alternate_exchange, tuple(map(_described, wire.bindings)), wire.label
+    )

@@ -100,6 +100,17 @@ class ClusterImage:
             for p in topic.partitions:
                 self.note_leader(topic.name, p.partition, p.leader_node_id or None, p.leader_epoch)
 
+    def note_topic(self, name: str, topic: broker_pb2.TopicInfo | None, version: int) -> None:
+        """A topic was created, or deleted (None), by the metadata's `version`. Older answers count no more."""
+        assert version > self.version
+        self.version, self.topics = version, dict(self.topics)
+        for p in old.partitions if (old := self.topics.pop(name, None)) else ():
+            self._leaders.pop((name, p.partition), None)
+        if topic is not None:
+            self.topics[name] = convert.topic(topic)
+            for new in topic.partitions:
+                self.note_leader(name, new.partition, new.leader_node_id or None, new.leader_epoch)
+
     def check_cluster(self, cluster_id: str) -> None:
         """Raises PreconditionFailed when a reply comes from another cluster than all replies before."""
         if not self.cluster_id:
@@ -204,6 +215,16 @@ class MetadataCache:
         if name not in self.image.topics:
             raise UnknownTopic(f"no topic {name!r}", field="topic")
         return self.image.topics[name]
+
+    def learn(self, name: str, topic: broker_pb2.TopicInfo | None, version: int) -> bool:
+        """Take what the answer to this client's own change says of a topic, instead of asking for all topics, of which
+        there may be thousands. False: the image has to be refreshed all the same."""
+        if not self.image.nodes or version <= self.image.version:
+            return False
+        self.image.note_topic(name, topic, version)
+        for watcher in tuple(self.watchers):
+            watcher()
+        return True
 
     async def close(self) -> None:
         await self._refreshed.close()

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from raftmq.errors import PreconditionFailed
 from raftmq.ids import GroupId, NodeId
 from raftmq.metadata.events import Event, PartitionsAdded, TopicCreated
-from raftmq.metadata.placement import Load
+from raftmq.metadata.image import Load
 from raftmq.replica.patience import CEILING
 
 LARGE = 100

@@ -1,16 +1,14 @@
 """The metadata group on one node: every node reads its own image, the group's leader decides.
 
-A decision is a pure function from the image to events. The events go into group 0 as one entry, and only replaying them
-changes the image, on every node alike. The leader makes one decision at a time, and only when it has applied its whole
-log. So no decision is ever made on an image that lacks the previous decision, not even if the previous decision timed
-out and is committed later.
+A decision is a pure function from the image to events. The events go into group 0 in one entry, and only replaying them
+changes the image, on every node alike. ``decisions`` sees to it that each is made on an image with all those before it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 import structlog
@@ -19,6 +17,7 @@ from google.protobuf.message import DecodeError
 from raftmq.config import ClusterConfig
 from raftmq.controller.capacity import Capacity
 from raftmq.controller.control_loop import Upgrade
+from raftmq.controller.decisions import Decide, Decisions, too_late
 from raftmq.controller.producer_ids import ALLOCATE_PRODUCER_IDS, ProducerIds
 from raftmq.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
 from raftmq.controller.reconciler import ReplayProgress
@@ -45,13 +44,11 @@ from raftmq.ports import Forward
 from raftmq.protobuf import from_message, to_fields
 from raftmq.records.state import TopicKind
 from raftmq.replica.local_partitions import LocalPartitions
-from raftmq.replica.log import Proposal
 from raftmq.replica.membership import no_leader
 from raftmq.replica.replica import Replica
 
 _log = structlog.get_logger(__name__)
 
-Decide = Callable[[MetadataImage], Sequence[Event]]
 REGISTER_NODE = "raftmq.controller/RegisterNode"
 CREATE_INTERNAL_TOPIC = {
     TopicKind.CONSUMER_GROUPS: "raftmq.controller/CreateGroupsTopic",
@@ -88,7 +85,7 @@ class Controller:
         self.producer_ids = ProducerIds(self)
         self.upgrade = Upgrade(self, host.replicas.heartbeats, config.timeouts.downgrade_window_ms)
         self.internal_partitions = INTERNAL_PARTITIONS
-        self._deciding = asyncio.Lock()
+        self._decisions = Decisions(host, self._replayed)
         self._changed = asyncio.Event()
 
     # -- reads -----------------------------------------------------------------------------------------------------
@@ -127,6 +124,7 @@ class Controller:
 
     def wake_waiting(self) -> None:
         """Wake all callers of ``news`` on this node: something that they may wait for has changed."""
+        self._decisions.wake()
         self._changed.set()
         self._changed = asyncio.Event()
 
@@ -142,37 +140,7 @@ class Controller:
         Raises NotLeader, DeadlineExceeded (NOT_APPLIED if the decision was not proposed yet, else UNKNOWN),
         ClusterTooOld and NotReady if some nodes do not understand the events, and the errors of `decide` itself.
         """
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_ms / 1000
-        try:
-            async with asyncio.timeout_at(deadline):
-                await self._deciding.acquire()
-        except TimeoutError:
-            raise _too_late() from None
-        try:
-            await self._caught_up(deadline)
-            decided = decide(self.image)
-            if decided:
-                # Replay the events here first: an event that does not fit must fail its caller, and not halt every
-                # node.
-                fitting, _ = self._replayed(decided)
-                draft = Proposal(events.VERSION, 0, events.encode(fitting))
-                await self._host.command(CONTROLLER_GROUP, draft, max(1, int((deadline - loop.time()) * 1000)))
-            return decided
-        finally:
-            self._deciding.release()
-
-    async def _caught_up(self, deadline: float) -> None:
-        """Return when this node leads and has applied its whole log. Raises NotLeader, DeadlineExceeded."""
-        try:
-            async with asyncio.timeout_at(deadline):
-                while True:
-                    group = self._leading()
-                    if group.can_serve() and group.machine.applied_index == group.node.last_index:
-                        return
-                    await self._changed.wait()
-        except TimeoutError:
-            raise _too_late() from None
+        return await self._decisions.make(decide, timeout_ms)
 
     def _leading(self) -> Replica:
         group = self._host.replicas.group(CONTROLLER_GROUP)
@@ -217,7 +185,7 @@ class Controller:
         deadline = loop.time() + ANSWERED_BY * timeout_ms / 1000
 
         def decide_within_capacity(image: MetadataImage) -> Sequence[Event]:
-            return self._capacity.expect(decide(image), topics.loads(image))
+            return self._capacity.expect(decide(image), image.loads)
 
         if validate_only:
             return self.preview(decide_within_capacity).topics[name]
@@ -243,11 +211,10 @@ class Controller:
 
     def preview(self, decide: Decide) -> MetadataImage:
         """Return the image as it would be after a decision, without making the decision. Raises as ``decide``."""
-        return self._replayed(decide(self.image))[1]
+        return self._replayed(self.image, decide(self.image))[1]
 
-    def _replayed(self, decided: Sequence[Event]) -> tuple[list[Event], MetadataImage]:
+    def _replayed(self, image: MetadataImage, decided: Sequence[Event]) -> tuple[list[Event], MetadataImage]:
         """Return `decided`, preceded by the events that it requires, and the image after all of them."""
-        image = self.image
         permitted = features.allowed(image, self.members(), decided)
         for event in permitted:
             image = image.replay(event)
@@ -359,7 +326,7 @@ class Controller:
                 while not self.image.users.secret:
                     await self.change()
         except TimeoutError:
-            raise _too_late() from None
+            raise too_late() from None
 
     async def patiently(self, method: str, request: bytes, timeout_ms: int) -> bytes:
         """Send a request to the controller's leader, again and again while there is no leader: an election takes a
@@ -396,7 +363,3 @@ class Controller:
 
 _EMPTY = MetadataImage()
 _PAUSE_MS = 50
-
-
-def _too_late() -> DeadlineExceeded:
-    return DeadlineExceeded("the controller has no quorum, or is catching up", outcome=Outcome.NOT_APPLIED)

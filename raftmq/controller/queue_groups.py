@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from raftmq.errors import DeadlineExceeded, Outcome, UnknownQueueGroup
@@ -25,18 +25,10 @@ class QueueGroups:
 
     def __init__(self, controller: Controller) -> None:
         self._controller = controller
-        self._groups: Mapping[int, QueueGroupRecord] = {}
-        self._by_topic: dict[int, list[QueueGroupRecord]] = {}
-        """An index of `_groups`. Every partition, and every call for a queue group, asks for those of one topic."""
 
     def of(self, topic_id: int) -> Sequence[QueueGroupRecord]:
         """Return the queue groups of a topic, as this node knows them, ordered by number."""
-        groups = self._controller.image.queue_groups
-        if groups is not self._groups:  # images never change: another object means other groups
-            self._groups, self._by_topic = groups, {}
-            for _, group in sorted(groups.items()):
-                self._by_topic.setdefault(group.topic_id, []).append(group)
-        return self._by_topic.get(topic_id, ())
+        return self._controller.image.queue_groups_of(topic_id)
 
     def known(self, topic: str, name: str) -> QueueGroupRecord | None:
         record = self._controller.image.topics.get(topic)
@@ -87,7 +79,7 @@ class QueueGroups:
 
 def _found(image: MetadataImage, request: SetQueueGroup) -> QueueGroupRecord:
     topic = image.topics.get(request.topic)
-    found = None if topic is None else find(image.queue_groups, topic.topic_id, request.name)
+    found = None if topic is None else find(image, topic.topic_id, request.name)
     if found is None:
         raise UnknownQueueGroup(f"group {request.name} was set, and deleted at once", outcome=Outcome.APPLIED)
     return found

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 import structlog
 
 from raftmq.ids import CONTROLLER_GROUP, GroupId, LogIndex
 from raftmq.metadata.image import MetadataImage, PartitionRecord, TopicRecord
+from raftmq.metadata.maps import touched
 from raftmq.partition.message_ids import Window
 from raftmq.raft.types import Membership
 from raftmq.records.state import TopicKind
@@ -41,6 +41,12 @@ def compaction(topic: TopicRecord) -> Compaction | None:
         settings.max_compaction_lag_ms,
         settings.min_dirty_percent,
     )
+
+
+def _window(topic: TopicRecord) -> Window | None:
+    """How long the partitions of `topic` remember message ids. None: it was created before topics had a say in that."""
+    count, age_ms = topic.settings.message_id_window_count, topic.settings.message_id_window_ms
+    return Window(count, age_ms) if count and age_ms else None
 
 
 class ReplayProgress:
@@ -115,8 +121,8 @@ class Reconciler:
         self._is_current = is_current
         self._done: MetadataImage | None = None
         self._newest: MetadataImage | None = None
-        self._missing: deque[tuple[TopicRecord, PartitionRecord]] = deque()
-        """Partitions of `_newest` with a replica on this node that is yet to be created, ordered by group."""
+        self._missing: dict[GroupId, tuple[TopicRecord, PartitionRecord]] = {}
+        """Partitions of `_newest` with a replica on this node that is yet to be created, in turn."""
         self._next: asyncio.TimerHandle | None = None
         """The timer after which more of them are created."""
         self._new_from: GroupId | None = None
@@ -128,45 +134,49 @@ class Reconciler:
         if image is self._done or not self._is_current():
             return
         if image is not self._newest:
-            self._newest = image
-            self._compare(image)
+            before, self._newest = self._newest, image
+            self._compare(image, self._concerned(before, image))
         pause_s = self._create_some()
         if not self._missing:
             self._done = image
         elif self._next is None:
             self._next = asyncio.get_running_loop().call_later(pause_s, self._go_on)
 
-    def _compare(self, image: MetadataImage) -> None:
-        """Find the replicas that are to be created, remove deleted replicas, and apply the settings of topics."""
+    def _concerned(self, before: MetadataImage | None, image: MetadataImage) -> list[GroupId]:
+        """The groups that may be other in `image` than `before`. Once in a long while these are all that this node has
+        heard of: it may have been told who leads a group that was deleted already."""
+        names = None if before is None else touched(before.topics, image.topics)
+        replicas = self._replicas
+        if before is None or names is None:
+            known = (*replicas.groups, *replicas.leaders, *replicas.tombstones.groups, *self._missing)
+            return sorted({*image.groups, *known} - {CONTROLLER_GROUP})
+        topics = [topic for name in names for topic in (before.topics.get(name), image.topics.get(name)) if topic]
+        new = map(GroupId, range(before.next_group_id, image.next_group_id))
+        return sorted({*new, *(partition.group for topic in topics for partition in topic.partitions)})
+
+    def _compare(self, image: MetadataImage, group_ids: Iterable[GroupId]) -> None:
+        """Among these groups, find the replicas that are to be created, remove deleted replicas, and apply the settings
+        of topics."""
         if self._new_from is None:
             self._new_from = image.next_group_id
-        wanted = {
-            partition.group: (topic, partition)
-            for topic, partition in image.partitions()
-            if self._replicas.me in partition.replicas or self._replicas.me in partition.replicas_after
-        }
-        running = self._replicas.groups
-        self._missing = deque(wanted[group_id] for group_id in sorted(wanted.keys() - running.keys()))
-        retentions = {
-            group_id: kept for group_id, (topic, _) in wanted.items() if (kept := retention(topic)) is not None
-        }
-        windows = {
-            group_id: Window(topic.settings.message_id_window_count, topic.settings.message_id_window_ms)
-            for group_id, (topic, _) in sorted(wanted.items())
-            if topic.settings.message_id_window_count and topic.settings.message_id_window_ms
-        }
-        compactions = {
-            group_id: wish for group_id, (topic, _) in wanted.items() if (wish := compaction(topic)) is not None
-        }
-        self._replicas.maintenance.apply_settings(retentions, windows, compactions)
-        for group_id in running:
-            if group_id not in wanted and _is_gone(group_id, image):
-                _log.info("removing replica", group=group_id)
-                self._replicas.drop(group_id, lives_on=group_id in image.groups)
-        known = {*self._replicas.leaders, *self._replicas.tombstones.groups}
-        self._replicas.forget(
-            [group for group in sorted(known) if group not in image.groups and _is_gone(group, image)]
-        )
+        replicas, deleted = self._replicas, list[GroupId]()
+        for group_id in group_ids:
+            found, runs = image.partition(group_id), replicas.group(group_id) is not None
+            if found is not None and replicas.me in (*found[1].replicas, *found[1].replicas_after):
+                topic = found[0]
+                replicas.maintenance.apply_to(group_id, retention(topic), _window(topic), compaction(topic))
+                if not runs:
+                    self._missing[group_id] = found
+                continue
+            self._missing.pop(group_id, None)
+            replicas.maintenance.apply_to(group_id, None, None, None)
+            if _is_gone(group_id, image):
+                if runs:
+                    _log.info("removing replica", group=group_id)
+                    replicas.drop(group_id, lives_on=found is not None)
+                if found is None:
+                    deleted.append(group_id)
+        replicas.forget(deleted)
 
     def _create_some(self) -> float:
         """Create as many replicas as a short time allows. Return for how many seconds the node should then do other
@@ -174,7 +184,7 @@ class Reconciler:
         now = asyncio.get_running_loop().time
         began, created = now(), list[GroupId]()
         while self._missing and len(created) < CREATED_AT_ONCE and now() - began < SLICE_S:
-            topic, partition = self._missing.popleft()
+            topic, partition = self._missing.pop(next(iter(self._missing)))
             self._create(topic, partition)
             created.append(partition.group)
         if created:

@@ -14,8 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import count
 
-from raftmq.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
+from raftmq.metadata.exchanges import Binding, Bindings, ExchangeKind, ExchangeRecord
 
 ONE, ANY_NUMBER = "*", "#"
 
@@ -30,27 +31,51 @@ def words_of(key: str) -> Sequence[str]:
 class Matcher:
     def __init__(self, exchange: ExchangeRecord) -> None:
         self.exchange = exchange
-        self._kind = exchange.kind
-        self._direct: dict[str, list[Binding]] = {}
+        self._direct: dict[str, dict[Binding, None]] = {}
         self._root = _Place()
-        for position, binding in enumerate(exchange.bindings):
-            if self._kind is ExchangeKind.DIRECT:
-                self._direct.setdefault(binding.routing_key, []).append(binding)
-            elif self._kind is ExchangeKind.TOPIC:
-                self._root.add(words_of(binding.routing_key), position)
+        self._positions = count()
+        for binding in exchange.bindings:
+            self._add(binding)
 
-    def fitting(self, routing_key: str, headers: Headers) -> Sequence[Binding]:
+    def following(self, exchange: ExchangeRecord) -> Matcher:
+        """The matcher of `exchange`: this one, with the bindings that have come and gone, if these are known."""
+        before, bindings = self.exchange.bindings, exchange.bindings
+        touched = bindings.touched_since(before) if isinstance(bindings, Bindings) else None
+        if touched is None or exchange.kind is not self.exchange.kind:
+            return Matcher(exchange)
+        self.exchange = exchange
+        for binding in touched:
+            if binding in before:
+                self._remove(binding)
+            if binding in bindings:
+                self._add(binding)
+        return self
+
+    def fitting(self, routing_key: str, headers: Headers) -> Collection[Binding]:
         """The bindings that fit, in the order in which they were added."""
-        bindings = self.exchange.bindings
-        match self._kind:
+        match self.exchange.kind:
             case ExchangeKind.DIRECT:
-                return self._direct.get(routing_key, ())
+                return list(self._direct.get(routing_key, ()))
             case ExchangeKind.FANOUT:
-                return bindings
+                return list(self.exchange.bindings)
             case ExchangeKind.TOPIC:
-                return [bindings[position] for position in sorted(_led_to(self._root, words_of(routing_key)))]
+                return [binding for _, binding in sorted(_led_to(self._root, words_of(routing_key)))]
             case ExchangeKind.HEADERS:
-                return [binding for binding in bindings if _has(headers, binding)]
+                return [binding for binding in self.exchange.bindings if _has(headers, binding)]
+
+    def _add(self, binding: Binding) -> None:
+        if self.exchange.kind is ExchangeKind.DIRECT:
+            self._direct.setdefault(binding.routing_key, {})[binding] = None
+        elif self.exchange.kind is ExchangeKind.TOPIC:
+            self._root.add(binding, next(self._positions))
+
+    def _remove(self, binding: Binding) -> None:
+        if self.exchange.kind is ExchangeKind.DIRECT:
+            del self._direct[binding.routing_key][binding]
+            if not self._direct[binding.routing_key]:
+                del self._direct[binding.routing_key]
+        elif self.exchange.kind is ExchangeKind.TOPIC:
+            self._root.remove(binding, words_of(binding.routing_key))
 
 
 @dataclass(slots=True, eq=False)
@@ -58,19 +83,30 @@ class _Place:
     """A node of the trie: what the patterns that led here go on with, and the bindings whose patterns end here."""
 
     next: dict[str, _Place] = field(default_factory=dict)
-    ends: list[int] = field(default_factory=list)
+    ends: dict[Binding, int] = field(default_factory=dict)
+    """With a number that is higher for those that were added later."""
     repeats: bool = False
     """It stands behind a ``#``: any word leads from here to here."""
 
-    def add(self, words: Sequence[str], position: int) -> None:
+    def add(self, binding: Binding, position: int) -> None:
         place = self
-        for word in words:
+        for word in words_of(binding.routing_key):
             place = place.next.setdefault(word, _Place(repeats=word == ANY_NUMBER))
-        place.ends.append(position)
+        place.ends[binding] = position
+
+    def remove(self, binding: Binding, words: Sequence[str]) -> None:
+        """`words`: what is left of its pattern from here on. Places that lead to no binding any more go with it."""
+        if not words:
+            del self.ends[binding]
+            return
+        behind = self.next[words[0]]
+        behind.remove(binding, words[1:])
+        if not behind.ends and not behind.next:
+            del self.next[words[0]]
 
 
-def _led_to(root: _Place, words: Iterable[str]) -> set[int]:
-    """The bindings whose patterns fit all of `words`."""
+def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
+    """The bindings whose patterns fit all of `words`, with their numbers."""
     places = _with_none(dict.fromkeys((root,)))
     for word in words:
         following: dict[_Place, None] = {}
@@ -82,7 +118,7 @@ def _led_to(root: _Place, words: Iterable[str]) -> set[int]:
                 if step in place.next:
                     following[place.next[step]] = None
         places = _with_none(following)
-    return {position for place in places for position in place.ends}
+    return [(position, binding) for place in places for binding, position in place.ends.items()]
 
 
 def _with_none(places: dict[_Place, None]) -> dict[_Place, None]:

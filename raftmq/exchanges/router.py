@@ -16,6 +16,7 @@ from raftmq.errors import UnknownExchange
 from raftmq.exchanges.matching import Matcher
 from raftmq.frozen import frozen
 from raftmq.metadata.exchanges import Binding, ExchangeRecord
+from raftmq.metadata.maps import differences
 
 NAME_SHOWN = 100
 
@@ -39,15 +40,16 @@ class Route:
 
 
 class Router:
-    """The exchanges of one image. A matcher is compiled when it is first needed, and taken over from the router before
-    where the exchange is still the same object: there are never more of them than exchanges."""
+    """The exchanges of one image. A matcher is compiled when it is first needed. Matchers are shared with the router
+    before, and catch up with their exchange when they are used: there are never more of them than exchanges."""
 
     def __init__(self, exchanges: Mapping[str, ExchangeRecord], before: Router | None = None) -> None:
         self.exchanges = exchanges
-        known: Mapping[str, Matcher] = {} if before is None else before._matchers
-        self._matchers: dict[str, Matcher] = {
-            name: matcher for name, matcher in known.items() if exchanges.get(name) is matcher.exchange
-        }
+        self._matchers: dict[str, Matcher] = {} if before is None else before._matchers
+        if before is not None and self._matchers:
+            for old, new in differences(before.exchanges, exchanges):
+                if old is not None and new is None:
+                    self._matchers.pop(old.name, None)
 
     def route(self, exchange: str, routing_key: str, headers: Sequence[tuple[str, bytes]] = ()) -> Route:
         """Where a record goes that is published to `exchange`. Raises UnknownExchange."""
@@ -71,8 +73,8 @@ class Router:
         return Route(tuple(topics), tuple(steps))
 
     def _step(self, name: str, routing_key: str, headers: Mapping[str, list[bytes]]) -> Step:
-        matcher = self._matchers.get(name)
-        if matcher is None:
-            matcher = self._matchers[name] = Matcher(self.exchanges[name])
+        matcher, exchange = self._matchers.get(name), self.exchanges[name]
+        if matcher is None or matcher.exchange is not exchange:
+            matcher = self._matchers[name] = Matcher(exchange) if matcher is None else matcher.following(exchange)
         fitting = tuple(matcher.fitting(routing_key, headers))
         return Step(name, fitting, "" if fitting else matcher.exchange.alternate)

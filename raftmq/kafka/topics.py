@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from itertools import chain
 from types import SimpleNamespace
 from typing import Any
 from uuid import UUID
 
+from raftmq.broker.admin import SIDE_BY_SIDE
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, RaftmqError, UnknownTopic
 from raftmq.ids import NodeId
 from raftmq.kafka import topic_configs
@@ -107,7 +109,12 @@ class TopicHandlers:
                 "configs": topic_configs.describe(created),
             }
 
-        return {"topics": await answer_each(request.topics, ("name",), create_or_exists)}
+        # Topics that are asked for side by side share the controller's entries, and elect their leaders together.
+        wanted, answers = request.topics or [], list[Answer]()
+        for first in range(0, len(wanted), SIDE_BY_SIDE):
+            each = (answer_each([topic], ("name",), create_or_exists) for topic in wanted[first : first + SIDE_BY_SIDE])
+            answers += chain.from_iterable(await asyncio.gather(*each))
+        return {"topics": answers}
 
     async def create_partitions(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
         within_ms = min(max(request.timeout_ms, 1_000), CREATE_WAIT_MAX_MS)

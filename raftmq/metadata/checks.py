@@ -1,13 +1,11 @@
-"""Checks of requests and events, and functions that copy a mapping with changes instead of changing it."""
+"""Checks of requests and events."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
-from types import MappingProxyType
 from typing import TypeVar, cast
 
-from raftmq.access.rules import copied, is_own
+from raftmq.access.rules import is_own
 from raftmq.errors import InvalidArgument
 from raftmq.records.state import PoisonEntry
 
@@ -16,7 +14,6 @@ _NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 TOPIC = "a topic"
 """Of these alone programs written for Kafka have some whose names begin with "__"."""
 
-KeyT = TypeVar("KeyT")
 ValueT = TypeVar("ValueT")
 
 
@@ -31,19 +28,6 @@ def present(found: ValueT | None, event: object) -> ValueT:
     """Return what `event` is about. Raises PoisonEntry if there is no such thing."""
     fits(found is not None, event)
     return cast(ValueT, found)
-
-
-def with_changes(mapping: Mapping[KeyT, ValueT], changes: Mapping[KeyT, ValueT]) -> Mapping[KeyT, ValueT]:
-    after = copied(mapping)
-    after.update(changes)
-    return MappingProxyType(after)
-
-
-def without(mapping: Mapping[KeyT, ValueT], gone: Iterable[KeyT]) -> Mapping[KeyT, ValueT]:
-    after = copied(mapping)
-    for key in gone:
-        after.pop(key, None)
-    return MappingProxyType(after)
 
 
 def check_name(name: str, field: str = "name", of: str = TOPIC) -> None:

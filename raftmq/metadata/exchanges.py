@@ -7,7 +7,7 @@ error is refused at once. When that topic or exchange is deleted, the binding or
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from enum import IntEnum
 from typing import TYPE_CHECKING, NamedTuple
@@ -22,7 +22,8 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.frozen import frozen
-from raftmq.metadata.checks import check_name, fits, present, with_changes, without
+from raftmq.metadata.checks import check_name, fits, present
+from raftmq.metadata.maps import SharedMap, with_changes, without
 
 if TYPE_CHECKING:
     from raftmq.metadata.image import MetadataImage
@@ -64,6 +65,42 @@ class Binding:
     """Kept for whoever made the binding. It tells bindings apart, and has no part in routing."""
 
 
+class Bindings(Collection[Binding]):
+    """The bindings of an exchange in an image, in the order in which they were added. To find, add or remove one takes
+    hardly longer among thousands."""
+
+    __slots__ = ("_all",)
+
+    def __init__(self, bindings: Iterable[Binding] = ()) -> None:
+        self._all: SharedMap[Binding, None] = (
+            bindings._all if isinstance(bindings, Bindings) else SharedMap(dict.fromkeys(bindings))
+        )
+
+    def __contains__(self, binding: object) -> bool:
+        return binding in self._all
+
+    def __iter__(self) -> Iterator[Binding]:
+        return iter(self._all)
+
+    def __len__(self) -> int:
+        return len(self._all)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Bindings | tuple) and tuple(self) == tuple(other)
+
+    def __repr__(self) -> str:
+        return repr(tuple(self))
+
+    def changed(self, added: Iterable[Binding] = (), removed: Iterable[Binding] = ()) -> Bindings:
+        after = Bindings(self)
+        after._all = self._all.changed(dict.fromkeys(added), removed)
+        return after
+
+    def touched_since(self, before: Collection[Binding]) -> list[Binding] | None:
+        """Those that were added or removed since `before`, in that order. None: that is not known."""
+        return self._all.touched_since(before._all) if isinstance(before, Bindings) else None
+
+
 @frozen
 class ExchangeDeclared:
     """An exchange was created, without bindings."""
@@ -80,7 +117,7 @@ class ExchangeDeclared:
 class ExchangeRecord(ExchangeDeclared):
     """An exchange in the image."""
 
-    bindings: tuple[Binding, ...] = ()
+    bindings: Collection[Binding] = ()
     """In the order in which they were added."""
 
 
@@ -104,53 +141,81 @@ class BindingRemoved:
 
 
 ExchangeEvent = ExchangeDeclared | ExchangeDeleted | BindingAdded | BindingRemoved
-Exchanges = Mapping[str, ExchangeRecord]
+Destination = tuple[str, str]
+"""(topic, exchange), of which one is empty."""
+Way = tuple[str, Binding | None]
+"""An exchange, and the binding by which it leads somewhere. None: it leads there as to its alternate."""
+Ways = Mapping[Destination, Mapping[Way, None]]
 
 
-def replay_exchange(exchanges: Exchanges, topics: Mapping[str, object], event: ExchangeEvent) -> Exchanges:
-    """Apply `event` and return the exchanges. Raises PoisonEntry if the event contradicts `exchanges` or `topics`.
+def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage:
+    """Return the image after `event`. Raises PoisonEntry if the event contradicts it.
 
-    Exchanges that the event does not change stay the same objects: routers compile only exchanges that are new objects.
+    Exchanges that the event does not change stay the same objects: routers look only at exchanges that are new objects.
     """
+    exchanges = image.exchanges
     match event:
         case ExchangeDeclared(name, kind, alternate, label):
             fits(name not in exchanges and (not alternate or alternate in exchanges), event)
-            return with_changes(exchanges, {name: ExchangeRecord(name, kind, alternate, label)})
+            ways = _with_way(image.ways, ("", alternate), (name, None)) if alternate else image.ways
+            record = ExchangeRecord(name, kind, alternate, label)
+            return replace(image, exchanges=with_changes(exchanges, {name: record}), ways=ways)
         case ExchangeDeleted(name):
-            fits(name in exchanges, event)
-            left = without(exchanges, [name])
-            touched = {other: _without_exchange(known, name) for other, known in left.items() if leads_to(known, name)}
-            return with_changes(left, touched)
+            known = present(exchanges.get(name), event)
+            image = _unbound(image, name, list(known.bindings))
+            ways = _without_way(image.ways, ("", known.alternate), (name, None))
+            return without_ways_to(replace(image, exchanges=without(image.exchanges, [name]), ways=ways), ("", name))
         case BindingAdded(exchange, binding):
             known = present(exchanges.get(exchange), event)
             fits(binding not in known.bindings and bool(binding.topic) != bool(binding.exchange), event)
-            fits((binding.topic in topics) if binding.topic else (binding.exchange in exchanges), event)
-            return with_changes(exchanges, {exchange: replace(known, bindings=(*known.bindings, binding))})
+            fits((binding.topic in image.topics) if binding.topic else (binding.exchange in exchanges), event)
+            record = replace(known, bindings=Bindings(known.bindings).changed(added=[binding]))
+            return replace(
+                image,
+                exchanges=with_changes(exchanges, {exchange: record}),
+                ways=_with_way(image.ways, (binding.topic, binding.exchange), (exchange, binding)),
+                binding_count=image.binding_count + 1,
+            )
         case BindingRemoved(exchange, binding):
-            known = present(exchanges.get(exchange), event)
-            fits(binding in known.bindings, event)
-            kept = tuple(bound for bound in known.bindings if bound != binding)
-            return with_changes(exchanges, {exchange: replace(known, bindings=kept)})
+            fits(binding in present(exchanges.get(exchange), event).bindings, event)
+            return _unbound(image, exchange, [binding])
 
 
-def leads_to(exchange: ExchangeRecord, name: str) -> bool:
-    """Whether `exchange` is bound to the exchange `name`, or has it as its alternate."""
-    return exchange.alternate == name or any(binding.exchange == name for binding in exchange.bindings)
+def without_ways_to(image: MetadataImage, destination: Destination) -> MetadataImage:
+    """Return the image in which nothing leads to a topic or an exchange that was deleted."""
+    if destination not in image.ways:
+        return image
+    bound: dict[str, list[Binding]] = {}
+    orphans: dict[str, ExchangeRecord] = {}
+    for exchange, binding in image.ways[destination]:
+        if binding is None:
+            orphans[exchange] = replace(image.exchanges[exchange], alternate="")
+        else:
+            bound.setdefault(exchange, []).append(binding)
+    image = replace(image, exchanges=with_changes(image.exchanges, orphans), ways=without(image.ways, [destination]))
+    for exchange, bindings in bound.items():
+        image = _unbound(image, exchange, bindings)
+    return image
 
 
-def without_topic(exchanges: Exchanges, topic: str) -> Exchanges:
-    """Remove all bindings to a deleted topic, and return the exchanges."""
-    touched = {
-        name: replace(known, bindings=tuple(binding for binding in known.bindings if binding.topic != topic))
-        for name, known in exchanges.items()
-        if any(binding.topic == topic for binding in known.bindings)
-    }
-    return with_changes(exchanges, touched) if touched else exchanges
+def _unbound(image: MetadataImage, exchange: str, bindings: Collection[Binding]) -> MetadataImage:
+    known, ways = image.exchanges[exchange], image.ways
+    for binding in bindings:
+        ways = _without_way(ways, (binding.topic, binding.exchange), (exchange, binding))
+    record = replace(known, bindings=Bindings(known.bindings).changed(removed=bindings))
+    exchanges = with_changes(image.exchanges, {exchange: record})
+    return replace(image, exchanges=exchanges, ways=ways, binding_count=image.binding_count - len(bindings))
 
 
-def _without_exchange(exchange: ExchangeRecord, name: str) -> ExchangeRecord:
-    kept = tuple(binding for binding in exchange.bindings if binding.exchange != name)
-    return replace(exchange, bindings=kept, alternate="" if exchange.alternate == name else exchange.alternate)
+def _with_way(ways: Ways, destination: Destination, way: Way) -> Ways:
+    return with_changes(ways, {destination: with_changes(ways.get(destination, {}), {way: None})})
+
+
+def _without_way(ways: Ways, destination: Destination, way: Way) -> Ways:
+    if destination not in ways:
+        return ways
+    left = without(ways[destination], [way])
+    return with_changes(ways, {destination: left}) if left else without(ways, [destination])
 
 
 ROUTING_KEY_BYTES_MAX = 255
@@ -162,10 +227,10 @@ HEADER_VALUE_BYTES_MAX = 1024
 """Limited because every node holds all bindings in memory, and in the metadata log, which is never truncated."""
 LABEL_BYTES_MAX = 4096
 NAME_SHOWN = 100
-EXCHANGES_MAX = 1_000
-BINDINGS_MAX = 1_000
+EXCHANGES_MAX = 20_000
+BINDINGS_MAX = 50_000
 """Per exchange."""
-BINDINGS_TOTAL_MAX = 20_000
+BINDINGS_TOTAL_MAX = 200_000
 
 
 def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[ExchangeEvent]:
@@ -201,7 +266,7 @@ def delete_exchange(
     """Delete an exchange. Raises UnknownExchange, or PreconditionFailed if other exchanges are bound to it or have it
     as their alternate, and `force` is False. `names`: whether that error may name an exchange."""
     _exchange(image, name, "name")
-    users = sorted(known.name for known in image.exchanges.values() if known.name != name and leads_to(known, name))
+    users = sorted({user for user, _ in image.ways.get(("", name), ())} - {name})
     if users and not force:
         shown = [user for user in users if names(user)][:5]
         more = [f"{len(users) - len(shown)} more"] if len(users) > len(shown) else []
@@ -232,7 +297,7 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
             "it, and go on there",
             field="binding",
         )
-    if sum(len(other.bindings) for other in image.exchanges.values()) >= BINDINGS_TOTAL_MAX:
+    if image.binding_count >= BINDINGS_TOTAL_MAX:
         raise PreconditionFailed(f"the cluster has {BINDINGS_TOTAL_MAX} bindings and may have no more", field="binding")
     return [BindingAdded(exchange, binding)]
 
@@ -240,8 +305,14 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
 def unbind(image: MetadataImage, exchange: str, binding: Binding) -> list[ExchangeEvent]:
     """Remove a binding. One without a label that is not there stands for all that differ from it by their labels:
     whoever knows nothing of labels can remove them. Raises UnknownExchange or UnknownBinding."""
-    bindings = _exchange(image, exchange, "exchange").bindings
-    meant = [binding] if binding in bindings else [bound for bound in bindings if replace(bound, label="") == binding]
+    meant = [binding] if binding in _exchange(image, exchange, "exchange").bindings else []
+    if not meant and not binding.label:
+        meant = [
+            bound
+            for source, bound in image.ways.get((binding.topic, binding.exchange), ())
+            if source == exchange and bound is not None and bound.routing_key == binding.routing_key
+            and (bound.headers, bound.any) == (binding.headers, binding.any)
+        ]  # fmt: skip
     if not meant:
         raise UnknownBinding(f"exchange {exchange} has no such binding", field="binding")
     return [BindingRemoved(exchange, bound) for bound in meant]

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import IntEnum
 from hashlib import blake2b
-from types import MappingProxyType
 from typing import Any
 
 from raftmq.access.rules import Rules, all_rules, with_rules
@@ -17,9 +16,10 @@ from raftmq.frozen import frozen
 from raftmq.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
 from raftmq.metadata import events
 from raftmq.metadata.access import RulesSet
-from raftmq.metadata.checks import fits, present, with_changes, without
+from raftmq.metadata.checks import fits, present
 from raftmq.metadata.events import Event, OperationKind
-from raftmq.metadata.exchanges import ExchangeEvent, ExchangeRecord, replay_exchange, without_topic
+from raftmq.metadata.exchanges import ExchangeEvent, ExchangeRecord, Ways, replay_exchange, without_ways_to
+from raftmq.metadata.maps import SharedMap, with_changes, without
 from raftmq.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord, replay_queue_group
 from raftmq.metadata.quota import QuotaEvent, Quotas, replay_quota
 from raftmq.metadata.users import NO_USERS, UserEvent, Users, replay_user
@@ -129,16 +129,39 @@ def _fields_of(event: Event) -> dict[str, Any]:
     return {field.name: getattr(event, field.name) for field in fields(event)}
 
 
+@frozen
+class Load:
+    """How many replicas a node holds already."""
+
+    replicas: int = 0
+    leaders: int = 0
+    """Partitions whose preferred leader is this node."""
+
+
+def _loaded(
+    loads: Mapping[NodeId, Load], added: Iterable[PartitionRecord], removed: Iterable[PartitionRecord] = ()
+) -> Mapping[NodeId, Load]:
+    counts = {node: [load.replicas, load.leaders] for node, load in loads.items()}
+    for partitions, step in ((added, 1), (removed, -1)):
+        for partition in partitions:
+            for place, replica in enumerate(partition.replicas_after):
+                count = counts.setdefault(replica.node, [0, 0])
+                count[0] += step
+                count[1] += 0 if place else step
+    return SharedMap({node: Load(*count) for node, count in sorted(counts.items()) if count[0]})
+
+
 def _empty() -> Mapping[Any, Any]:
-    return MappingProxyType({})
+    return SharedMap()
 
 
 @dataclass(frozen=True, slots=True)
 class MetadataImage:
     """Nodes, topics, assignments and counters at one version.
 
-    Invariants: `groups` indexes exactly the partitions of `topics`; every group id, topic id and producer id in use is
-    lower than its `next_` counter; the counters never fall.
+    Invariants: `groups` indexes exactly the partitions of `topics`, and the fields from `topic_names` on follow from
+    those before them; every group id, topic id and producer id in use is lower than its `next_` counter; the counters
+    never fall.
     """
 
     version: LogIndex = LogIndex(0)
@@ -163,7 +186,23 @@ class MetadataImage:
     exchanges: Mapping[str, ExchangeRecord] = field(default_factory=_empty)
     """The topics and exchanges that bindings and alternates name all exist."""
     users: Users = NO_USERS
-    rules: Rules = field(default_factory=_empty)
+    rules: Rules = field(default_factory=dict)
+    topic_names: Mapping[int, str] = field(default_factory=_empty)
+    """By topic id."""
+    loads: Mapping[NodeId, Load] = field(default_factory=_empty)
+    """Of each node that has replicas, as they will be after the moves that are under way."""
+    queue_groups_by_topic: Mapping[int, tuple[QueueGroupRecord, ...]] = field(default_factory=_empty)
+    ways: Ways = field(default_factory=_empty)
+    """What leads to each topic and exchange."""
+    binding_count: int = 0
+
+    def topic_by_id(self, topic_id: int) -> TopicRecord | None:
+        name = self.topic_names.get(topic_id)
+        return None if name is None else self.topics[name]
+
+    def queue_groups_of(self, topic_id: int) -> tuple[QueueGroupRecord, ...]:
+        """Ordered by id."""
+        return self.queue_groups_by_topic.get(topic_id, ())
 
     def partitions(self) -> Iterator[tuple[TopicRecord, PartitionRecord]]:
         return ((topic, partition) for topic in self.topics.values() for partition in topic.partitions)
@@ -233,7 +272,7 @@ class MetadataImage:
         if isinstance(event, RulesSet):
             return replace(self, rules=with_rules(self.rules, event.rules))
         if isinstance(event, ExchangeEvent):
-            return replace(self, exchanges=replay_exchange(self.exchanges, self.topics, event))
+            return replay_exchange(self, event)
         match event:
             case events.NodeRegistered():
                 return self._register(event)
@@ -313,7 +352,8 @@ class MetadataImage:
     def _create(self, event: events.TopicCreated) -> MetadataImage:
         fits(event.name not in self.topics and event.topic_id == self.next_topic_id, event)
         topic = TopicRecord(event.topic_id, event.name, event.replication_factor, (), event.settings, kind=event.kind)
-        return replace(self, next_topic_id=self.next_topic_id + 1)._with_partitions(topic, event, 0)
+        names = with_changes(self.topic_names, {event.topic_id: event.name})
+        return replace(self, topic_names=names, next_topic_id=self.next_topic_id + 1)._with_partitions(topic, event, 0)
 
     def _add_partitions(self, event: events.PartitionsAdded) -> MetadataImage:
         topic = self._topic(event.topic_id, "given partitions")
@@ -333,27 +373,30 @@ class MetadataImage:
         places = {partition.group: (topic.name, partition.partition) for partition in added}
         image = self._with_topic(replace(topic, partitions=topic.partitions + added))
         next_group_id = GroupId(self.next_group_id + len(added))
-        return replace(image, groups=with_changes(self.groups, places), next_group_id=next_group_id)
+        groups, loads = with_changes(self.groups, places), _loaded(self.loads, added)
+        return replace(image, groups=groups, loads=loads, next_group_id=next_group_id)
 
     def _with_topic(self, topic: TopicRecord) -> MetadataImage:
         return replace(self, topics=with_changes(self.topics, {topic.name: topic}))
 
     def _topic(self, topic_id: int, what: str) -> TopicRecord:
-        topic = next((topic for topic in self.topics.values() if topic.topic_id == topic_id), None)
+        topic = self.topic_by_id(topic_id)
         if topic is None:
             raise PoisonEntry(f"topic {topic_id} is {what}, but does not exist")
         return topic
 
     def _delete(self, topic_id: int) -> MetadataImage:
         topic = self._topic(topic_id, "deleted")
-        queues = [number for number, queue in self.queue_groups.items() if queue.topic_id == topic_id]
-        return replace(
+        image = replace(
             self,
             topics=without(self.topics, [topic.name]),
+            topic_names=without(self.topic_names, [topic_id]),
             groups=without(self.groups, [partition.group for partition in topic.partitions]),
-            exchanges=without_topic(self.exchanges, topic.name),
-            queue_groups=without(self.queue_groups, queues),
+            loads=_loaded(self.loads, (), topic.partitions),
+            queue_groups=without(self.queue_groups, [queue.id for queue in self.queue_groups_of(topic_id)]),
+            queue_groups_by_topic=without(self.queue_groups_by_topic, [topic_id]),
         )
+        return without_ways_to(image, (topic.name, ""))
 
     # -- operations --------------------------------------------------------------------------------------------------
 
@@ -411,5 +454,6 @@ class MetadataImage:
     def _with_partition(self, changed: PartitionRecord) -> MetadataImage:
         topic = self.topics[self.groups[changed.group][0]]
         partitions = list(topic.partitions)
+        loads = _loaded(self.loads, [changed], [partitions[changed.partition]])
         partitions[changed.partition] = changed
-        return self._with_topic(replace(topic, partitions=tuple(partitions)))
+        return replace(self, loads=loads)._with_topic(replace(topic, partitions=tuple(partitions)))

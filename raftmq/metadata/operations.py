@@ -44,6 +44,7 @@ from raftmq.metadata.events import (
 )
 from raftmq.metadata.image import (
     VACANT,
+    Load,
     MetadataImage,
     NodeRecord,
     OperationRecord,
@@ -53,8 +54,7 @@ from raftmq.metadata.image import (
     taken,
 )
 from raftmq.metadata.nodes import check_host
-from raftmq.metadata.placement import VOTERS_LEAST, Candidate, Load, substitute
-from raftmq.metadata.topics import loads
+from raftmq.metadata.placement import VOTERS_LEAST, Candidate, substitute
 from raftmq.raft.membership import majority
 
 MOVES_AT_ONCE = 3
@@ -254,7 +254,7 @@ def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator
             known = image.nodes.get(operation.node)
             target = None if known is None else known.id
         else:
-            held = held or loads(image)
+            held = held or dict(image.loads)
             kept = [replica.node for replica in partition.replicas if replica.node != operation.node]
             target = substitute(nodes, kept, held)
             if target is not None:

@@ -21,7 +21,7 @@ from math import lcm
 from raftmq.errors import NotEnoughReplicas
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId, LogIndex, NodeId, ReplicaId
-from raftmq.metadata.image import MetadataImage, is_vacant, taken
+from raftmq.metadata.image import Load, MetadataImage, is_vacant, taken
 from raftmq.raft.types import Membership
 
 
@@ -34,15 +34,6 @@ class Candidate:
     """Empty: unknown; the node then counts as a separate rack."""
     fenced: bool = False
     """A fenced node gets no replicas."""
-
-
-@frozen
-class Load:
-    """How many replicas a node holds already."""
-
-    replicas: int = 0
-    leaders: int = 0
-    """Partitions whose preferred leader is this node."""
 
 
 Assignment = tuple[ReplicaId, ...]

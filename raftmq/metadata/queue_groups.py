@@ -23,7 +23,8 @@ from raftmq.errors import (
 )
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId
-from raftmq.metadata.checks import check_name, fits, with_changes, without
+from raftmq.metadata.checks import check_name, fits, present
+from raftmq.metadata.maps import with_changes, without
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 
 if TYPE_CHECKING:
@@ -67,7 +68,6 @@ class QueueGroupDeleted:
 
 
 QueueGroupEvent = QueueGroupSet | QueueGroupDeleted
-QueueGroups = Mapping[int, QueueGroupRecord]
 
 
 @frozen
@@ -87,7 +87,7 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
     UnknownTopic, UnexpectedVersion, or PreconditionFailed (the topic has too many groups)."""
     check_group_name(request.name)
     topic_id = _topic_id(image, request.topic)
-    known = find(image.queue_groups, topic_id, request.name)
+    known = find(image, topic_id, request.name)
     version = 0 if known is None else known.version
     if known is not None and request.only_new:
         return []
@@ -100,7 +100,7 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
     check_settings(request.settings)
     if known is not None:
         _check_unalterable(known.settings, request.settings)
-    elif sum(group.topic_id == topic_id for group in image.queue_groups.values()) >= GROUPS_OF_TOPIC_MAX:
+    elif len(image.queue_groups_of(topic_id)) >= GROUPS_OF_TOPIC_MAX:
         raise PreconditionFailed(f"the topic has {GROUPS_OF_TOPIC_MAX} groups already", field="group")
     _check_dead_letters(image, request)
     if known is not None and known.settings == request.settings:
@@ -128,7 +128,7 @@ def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, Q
 
 def delete_group(image: MetadataImage, topic: str, name: str) -> list[QueueGroupDeleted]:
     """Raises UnknownTopic or UnknownQueueGroup."""
-    known = find(image.queue_groups, _topic_id(image, topic), name)
+    known = find(image, _topic_id(image, topic), name)
     if known is None:
         raise UnknownQueueGroup(f"topic {topic} has no queue group {name[:249]!r}", field="group")
     return [QueueGroupDeleted(known.id)]
@@ -141,9 +141,9 @@ def _topic_id(image: MetadataImage, name: str) -> int:
     return topic.topic_id
 
 
-def find(groups: QueueGroups, topic_id: int, name: str) -> QueueGroupRecord | None:
+def find(image: MetadataImage, topic_id: int, name: str) -> QueueGroupRecord | None:
     """Find a topic's group by its name."""
-    return next((group for group in groups.values() if group.topic_id == topic_id and group.name == name), None)
+    return next((group for group in image.queue_groups_of(topic_id) if group.name == name), None)
 
 
 def check_group_name(name: str) -> None:
@@ -189,8 +189,8 @@ def _comes_back(image: MetadataImage, request: SetQueueGroup) -> bool:
             return True
         if name not in seen and name in image.topics:
             seen.add(name)
-            topic_id, groups = image.topics[name].topic_id, image.queue_groups.values()
-            ahead += [group.settings.dead_letter_topic for group in groups if group.topic_id == topic_id]
+            groups = image.queue_groups_of(image.topics[name].topic_id)
+            ahead += [group.settings.dead_letter_topic for group in groups]
     return False
 
 
@@ -208,8 +208,8 @@ def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> Metadata
     """Return the image after `event`. Raises PoisonEntry if the event contradicts it."""
     known, next_id = image.queue_groups.get(event.id), image.next_queue_group_id
     if isinstance(event, QueueGroupDeleted):
-        fits(known is not None, event)
-        return replace(image, queue_groups=without(image.queue_groups, [event.id]))
+        index = _indexed(image, present(known, event), is_gone=True)
+        return replace(image, queue_groups=without(image.queue_groups, [event.id]), queue_groups_by_topic=index)
     if known is None:
         fits(event.id == next_id, event)
         next_id += 1
@@ -217,4 +217,21 @@ def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> Metadata
     else:
         fits((known.topic_id, known.name) == (event.topic_id, event.name), event)
         group = replace(known, settings=event.settings, version=known.version + 1)
-    return replace(image, queue_groups=with_changes(image.queue_groups, {event.id: group}), next_queue_group_id=next_id)
+    return replace(
+        image,
+        queue_groups=with_changes(image.queue_groups, {event.id: group}),
+        queue_groups_by_topic=_indexed(image, group),
+        next_queue_group_id=next_id,
+    )
+
+
+def _indexed(
+    image: MetadataImage, group: QueueGroupRecord, *, is_gone: bool = False
+) -> Mapping[int, tuple[QueueGroupRecord, ...]]:
+    """The groups of each topic, with `group` as it is now."""
+    groups = {known.id: known for known in image.queue_groups_of(group.topic_id)} | {group.id: group}
+    if is_gone:
+        del groups[group.id]
+    if not groups:
+        return without(image.queue_groups_by_topic, [group.topic_id])
+    return with_changes(image.queue_groups_by_topic, {group.topic_id: tuple(groups.values())})

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.errors import InvalidArgument, NotFound, PreconditionFailed
 from raftmq.frozen import frozen
-from raftmq.metadata.checks import with_changes, without
+from raftmq.metadata.maps import with_changes, without
 
 if TYPE_CHECKING:
     from raftmq.metadata.image import MetadataImage

@@ -10,7 +10,6 @@ decision at a time, and only after it has applied its whole log.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any
@@ -18,11 +17,11 @@ from typing import Any
 from raftmq.access.rules import is_own
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownTopic
 from raftmq.frozen import frozen
-from raftmq.ids import GroupId, NodeId, PartitionId, ReplicaId
+from raftmq.ids import GroupId, PartitionId, ReplicaId
 from raftmq.metadata.checks import check_name, check_range
 from raftmq.metadata.events import Event, PartitionAssigned, PartitionsAdded, TopicAltered, TopicCreated, TopicDeleted
 from raftmq.metadata.image import MetadataImage, TopicRecord
-from raftmq.metadata.placement import Candidate, Load, place
+from raftmq.metadata.placement import Candidate, place
 from raftmq.metadata.queue_groups import first_groups
 from raftmq.raft.membership import majority
 from raftmq.records.state import TopicKind
@@ -113,7 +112,7 @@ def create_topic(image: MetadataImage, request: CreateTopic, policy: TopicPolicy
             field="name",
         )
     _check_total(image, partitions, policy)
-    placed = place(_candidates(image), partitions, replicas, loads(image))
+    placed = place(_candidates(image), partitions, replicas, image.loads)
     created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
     if not request.queue_groups:
         return [created]
@@ -141,7 +140,7 @@ def create_internal_topic(
     # A few dozen names that differ only in a number hash to every second partition. So nodes are chosen for the even
     # partitions first, then for the odd ones: this spreads the partitions in use evenly over the nodes.
     in_turn = [*range(0, partitions, 2), *range(1, partitions, 2)]
-    placed = dict(zip(in_turn, place(staying, partitions, replicas, loads(image)), strict=True))
+    placed = dict(zip(in_turn, place(staying, partitions, replicas, image.loads), strict=True))
     assigned = _assigned(image, [placed[number] for number in range(partitions)])
     settings = TopicSettings(min_in_sync_replicas=majority(replicas), max_batch_bytes=_INTERNAL_BATCH_BYTES)
     return [TopicCreated(image.next_topic_id, INTERNAL_TOPICS[kind], replicas, assigned, settings, kind=kind)]
@@ -205,7 +204,7 @@ def _add_partitions(
         return []
     check_range(wanted, 1, policy.partitions_max, "partitions")
     _check_total(image, wanted - present, policy)
-    placed = place(_candidates(image), wanted - present, topic.replicas, loads(image))
+    placed = place(_candidates(image), wanted - present, topic.replicas, image.loads)
     return [PartitionsAdded(topic.topic_id, _assigned(image, placed, present), wall_ms)]
 
 
@@ -261,22 +260,10 @@ def topic_of_users(image: MetadataImage, name: str) -> TopicRecord:
     return topic
 
 
-def loads(image: MetadataImage) -> dict[NodeId, Load]:
-    """Count the replicas and preferred leaders of each node, as they will be after the moves that are under way."""
-    replicas: Counter[NodeId] = Counter()
-    leaders: Counter[NodeId] = Counter()
-    for _, partition in image.partitions():
-        after = partition.replicas_after
-        leaders[after[0].node] += 1
-        for replica in after:
-            replicas[replica.node] += 1
-    return {node: Load(replicas[node], leaders[node]) for node in sorted(replicas)}
-
-
 def _check_total(image: MetadataImage, more: int, policy: TopicPolicy) -> None:
     """Raises PreconditionFailed if the cluster would have too many partitions. They are limited because every replica
     takes memory and heartbeats on its node, even when it is not used."""
-    present = sum(len(topic.partitions) for topic in image.topics.values())
+    present = len(image.groups)
     if present + more > policy.partitions_total_max:
         raise PreconditionFailed(
             f"the cluster has {present} partitions and may have {policy.partitions_total_max}: delete topics, or "

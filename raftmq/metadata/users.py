@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from raftmq.access.scram import ITERATIONS_MIN, MECHANISMS, Verifier
 from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PreconditionFailed
 from raftmq.frozen import frozen
-from raftmq.metadata.checks import with_changes, without
+from raftmq.metadata.maps import with_changes, without
 
 if TYPE_CHECKING:
     from raftmq.metadata.image import MetadataImage

@@ -23,7 +23,7 @@ knows how old its records are.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -109,7 +109,7 @@ class Compactor:
 
     def __init__(self, hold: Callable[[GroupId, Offset], bool]) -> None:
         """`hold`: see ``LogMaintenance.hold_before_trim``."""
-        self.settings: Mapping[GroupId, Compaction] = {}
+        self.settings: dict[GroupId, Compaction] = {}
         """Of compacted topics."""
         self.little_ms = LITTLE_MS
         self._hold = hold

@@ -107,16 +107,19 @@ class LocalPartitions(PartitionReader):
 
     async def command(self, group_id: GroupId, draft: Proposal, timeout_ms: int) -> object:
         """Replicate a command and return what the state machine answered."""
-        group = self._led(group_id)
         answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
+        self.begin_command(group_id, draft, partial(complete_future, answer))
+        return await self._within(answer, timeout_ms, "the command was appended, but not committed in time")
+
+    def begin_command(self, group_id: GroupId, draft: Proposal, done: Callable[[object], None]) -> None:
+        """As ``command``, for a caller that does not await: ``done`` gets the answer, or LeadershipLost."""
         try:
-            group.propose_command(draft, partial(complete_future, answer))
+            self._led(group_id).propose_command(draft, done)
         except raft.NotLeader:
             raise NotLeader("leadership is being handed over") from None
         except raft.TooMuchUncommitted:
             raise Overloaded("too much is waiting for a quorum", retry_after_ms=OVERLOAD_RETRY_MS) from None
         self.replicas.touch(group_id)
-        return await self._within(answer, timeout_ms, "the command was appended, but not committed in time")
 
     # -- records in ------------------------------------------------------------------------------------------------
 

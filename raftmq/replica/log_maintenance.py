@@ -24,7 +24,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from raftmq.consumer_groups import commands as group_commands
 from raftmq.consumer_groups.commands import Trim
@@ -51,6 +51,8 @@ from raftmq.transactions.machine import TransactionsMachine
 
 if TYPE_CHECKING:
     from raftmq.replica.manager import ReplicaSettings
+
+T = TypeVar("T")
 
 RECLAIM_BYTES = 1024 * 1024
 """Entries that only replicas needed are worth a command of their own from so many bytes on."""
@@ -131,7 +133,7 @@ class LogMaintenance:
     def __init__(
         self, hosted: Mapping[GroupId, Replica], heartbeats: NodeHeartbeats, now: Tick, settings: ReplicaSettings
     ) -> None:
-        self._retention: Mapping[GroupId, Retention] = {}
+        self._retention: dict[GroupId, Retention] = {}
         self.queued: set[GroupId] = set()
         """Partitions on this node that may have queues."""
         self._hold: Callable[[GroupId, Offset], bool] = lambda group, below: True
@@ -149,7 +151,7 @@ class LogMaintenance:
         self._reclaim_bytes = RECLAIM_BYTES
         self._prepared: dict[GroupId, TrimCommand] = {}
         """What was wanted when queues were last asked to put aside what they need of it."""
-        self._windows: Mapping[GroupId, Window] = {}
+        self._windows: dict[GroupId, Window] = {}
         self._unset: set[GroupId] = set()
         """Partitions whose window may be another than it is to be."""
         self._unflushed: set[GroupId] = set()
@@ -166,8 +168,17 @@ class LogMaintenance:
         """What topics ask of the partitions on this node, from now on: what they are to keep at least, how long they
         are to remember message ids, and whether only the newest record of each key is to stay. Partitions that are not
         named keep everything, and remember no ids."""
-        self._retention, self._windows, self._unset = retention, windows, set(windows)
-        self.compactor.settings = compaction or {}
+        self._retention, self._windows, self._unset = dict(retention), dict(windows), set(windows)
+        self.compactor.settings = dict(compaction or {})
+
+    def apply_to(
+        self, group_id: GroupId, retention: Retention | None, window: Window | None, compaction: Compaction | None
+    ) -> None:
+        """As ``apply_settings``, for one partition; the others stay as they are."""
+        _put(self._retention, group_id, retention)
+        _put(self._windows, group_id, window)
+        _put(self.compactor.settings, group_id, compaction)
+        (self._unset.discard if window is None else self._unset.add)(group_id)
 
     def retention(self, group_id: GroupId) -> Retention | None:
         """What a partition is to keep at least; None: everything."""
@@ -368,6 +379,13 @@ class LogMaintenance:
         gone = self._heartbeats.is_gone
         waited_for = [node.match_index(member) for member in others if not gone(member, now, self._waited_for)]
         return LogIndex(min(waited_for, default=node.applied_index) + 1)
+
+
+def _put(settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None:
+    if value is None:
+        settings.pop(group_id, None)
+    else:
+        settings[group_id] = value
 
 
 def trim_draft(machine: AnyMachine, command: TrimCommand, stamp: tuple[int, int]) -> Proposal:

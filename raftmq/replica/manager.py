@@ -29,9 +29,10 @@ from raftmq.ports import (
     WriteOp,
 )
 from raftmq.raft.config import RaftConfig
-from raftmq.raft.messages import Heartbeat, HeartbeatReply
+from raftmq.raft.messages import Heartbeat, HeartbeatReply, Message
 from raftmq.raft.types import Membership
 from raftmq.records.state import TopicKind
+from raftmq.replica.early import EarlyMessages
 from raftmq.replica.installing import SnapshotInstaller
 from raftmq.replica.leadership import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
 from raftmq.replica.liveness import NodeHeartbeats, ReplicaTimers
@@ -127,6 +128,7 @@ class ReplicaManager:
         self.patience = Patience(settings.raft, self.heartbeats)
         self._deadlines = ReplicaTimers(self._hosted, self.heartbeats, clock, self._touch, settings.raft, self.patience)
         self._watched: set[GroupId] = set()
+        self._early = EarlyMessages()
         self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.patience.with_leader(None))
         self.maintenance = LogMaintenance(self._hosted, self.heartbeats, clock.tick(), settings)
         self._pending = Round(0)
@@ -185,6 +187,8 @@ class ReplicaManager:
         group = self._open(row, is_new=True)
         if eager:
             self.elections.add(group_id, self._clock.tick())
+        for message in self._early.take(group_id):
+            self._step(group_id, message, self._clock.tick())
         return group
 
     def drop(self, group_id: GroupId, lives_on: bool = True) -> None:
@@ -348,6 +352,7 @@ class ReplicaManager:
             if beat is not None or ack is not None:
                 self._transport.send(node, Channel.RAFT, Frame(heartbeat=beat, heartbeat_ack=ack))
         self._deadlines.wake_silent(now)
+        self._early.expire()
         for group_id in sorted(self._watched):
             group = self._hosted[group_id]
             if group.leadership is None or group.leadership.settled():
@@ -359,7 +364,10 @@ class ReplicaManager:
 
     def set_nodes(self, nodes: list[NodeId]) -> None:
         """The nodes of the cluster, this one among them or not."""
-        self.heartbeats.set_peers([node for node in nodes if node != self.me.node])
+        peers = [node for node in nodes if node != self.me.node]
+        if sorted(peers) == self.heartbeats.nodes:
+            return
+        self.heartbeats.set_peers(peers)
         for group in self._hosted.values():
             self._leading.vouch(group)  # a new node does not know yet what is led here
 
@@ -389,15 +397,19 @@ class ReplicaManager:
             for group_id, term in self.heartbeats.on_ack(peer, frame.heartbeat_ack, now):
                 self._step(group_id, HeartbeatReply(source, self.me, term), now)
         for addressed in frame.messages:
-            if addressed.message.source == source:
+            if addressed.message.source != source:
+                continue
+            if addressed.group in self._hosted:
                 self._step(addressed.group, addressed.message, now)
+            else:
+                self._early.keep(addressed.group, addressed.message)
         for notice in frame.notices:
             self._leading.learn(notice)
 
-    def _step(self, group_id: GroupId, message: object, now: Tick) -> None:
+    def _step(self, group_id: GroupId, message: Message, now: Tick) -> None:
         group = self._hosted.get(group_id)
         if group is not None and accepts_message(self.heartbeats.disk, message):
-            group.step(message, now)  # type: ignore[arg-type]
+            group.step(message, now)
             if group.leadership is None:
                 self._touch(group_id)  # a vote that was refused may also have brought its deadline forward
             else:
@@ -424,6 +436,7 @@ class ReplicaManager:
 
     def _forget(self, node: NodeId, now: Tick, is_new_process: bool) -> None:
         """What was sent to `node` may not have arrived: every replica there is probed anew."""
+        self._early.clear()
         for group_id, group in self._hosted.items():
             members = [member for member in group.node.membership.all if member.node == node]
             for member in sorted(members):
@@ -436,6 +449,7 @@ class ReplicaManager:
         now = self._clock.tick()
         if not self.heartbeats.lost(node, boot, now):
             return
+        self._early.clear()
         for group_id, group in sorted(self._hosted.items()):
             leader = group.node.leader
             if leader is not None and leader.node == node:

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any, ClassVar, cast
 
 from raftmq.consumer_groups.types import TopicPartition
-from raftmq.controller.controller import Decide
+from raftmq.controller.decisions import Decide
 from raftmq.controller.recovery import Recovery
 from raftmq.coordinator.coordinator import Coordinator
 from raftmq.coordinator.transaction_ends import TransactionEnds
@@ -60,6 +60,7 @@ def image_of(*topics: TopicRecord) -> MetadataImage:
         version=LogIndex(41),
         nodes={NodeId(n): node_record(n) for n in (1, 2, 3)},
         topics={topic.name: topic for topic in topics},
+        topic_names={topic.topic_id: topic.name for topic in topics},
         groups={
             partition.group: (topic.name, partition.partition) for topic in topics for partition in topic.partitions
         },
@@ -520,7 +521,7 @@ class FakeQueueGroups:
 
     def known(self, topic: str, name: str) -> QueueGroupRecord | None:
         image = self._cluster.image
-        return find(image.queue_groups, image.topics[topic].topic_id, name) if topic in image.topics else None
+        return find(image, image.topics[topic].topic_id, name) if topic in image.topics else None
 
     async def ensure(self, topic: str, name: str, timeout_ms: int) -> QueueGroupRecord:
         found = self.known(topic, name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from raftmq import status
@@ -31,7 +32,7 @@ class FakeExchangeState:
 
     def decide(self, cluster: FakeCluster, decide: Any) -> MetadataImage:
         topics = {name: TopicRecord(1, name, 2, (), TopicSettings(1, 1024)) for name in cluster.topics}
-        image = MetadataImage(version=self.image.version, topics=topics, exchanges=self.image.exchanges)
+        image = replace(self.image, topics=topics)
         decided = decide(image)
         for event in decided:
             assert not isinstance(event, TopicCreated)

@@ -11,7 +11,7 @@ from raftmq.controller.capacity import LARGE, Capacity
 from raftmq.errors import PreconditionFailed
 from raftmq.ids import GroupId, NodeId, PartitionId, ReplicaId, StoreId
 from raftmq.metadata.events import PartitionAssigned, TopicCreated
-from raftmq.metadata.placement import Load
+from raftmq.metadata.image import Load
 from raftmq.settings import TopicSettings
 
 NODES = [NodeId(1), NodeId(2), NodeId(3)]

@@ -2,54 +2,32 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any
 
 from raftmq.controller.queue_groups import QueueGroups
-from raftmq.metadata.queue_groups import QueueGroupRecord
+from raftmq.metadata.events import TopicDeleted
+from raftmq.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.settings import QueueSettings
-
-
-class _Groups(dict[int, QueueGroupRecord]):
-    """It knows how often somebody has looked at all of them."""
-
-    looks = 0
-
-    def __iter__(self) -> Iterator[int]:
-        self.looks += 1
-        return super().__iter__()
-
-    def items(self) -> Any:
-        self.looks += 1
-        return super().items()
-
-    def values(self) -> Any:
-        self.looks += 1
-        return super().values()
-
-
-def _groups(topics: int) -> _Groups:
-    names = [(topic, name) for topic in range(1, topics + 1) for name in ("mails", "texts")]
-    return _Groups(
-        {at: QueueGroupRecord(at, topic, name, QueueSettings()) for at, (topic, name) in enumerate(names, 1)}
-    )
+from tests.metadata.test_image import created, image_of
 
 
 def test_who_asks_for_the_groups_of_a_topic_does_not_go_through_those_of_all() -> None:
     """Every partition asked each second, and every call twice: with thousands of queues nodes did nothing else."""
-    image = SimpleNamespace(
-        queue_groups=_groups(50), topics={f"t{at}": SimpleNamespace(topic_id=at) for at in range(60)}
+    names = [(topic, name) for name in ("mails", "texts") for topic in (1, 2, 3)]
+    image = image_of(
+        *(created(at, f"t{at}", 2 * at - 1) for at in (1, 2, 3)),
+        *(QueueGroupSet(at, topic, name, QueueSettings()) for at, (topic, name) in enumerate(names, 1)),
+        QueueGroupSet(1, 1, "mails", QueueSettings(paused=True)),
+        QueueGroupDeleted(2),
+        TopicDeleted(3),
     )
-    controller: Any = SimpleNamespace(image=image)
+    assert sorted(image.queue_groups) == [1, 4, 5]
+    controller: Any = SimpleNamespace(image=replace(image, queue_groups={}))
     known = QueueGroups(controller)
-    for _ in range(10):
-        assert [group.id for group in known.of(3)] == [5, 6]
-        found = known.known("t7", "texts")
-        assert found is not None
-        assert found.id == 14
-        assert known.known("t7", "letters") is known.known("t55", "mails") is known.known("nowhere", "mails") is None
-    assert image.queue_groups.looks == 1
-    image.queue_groups = _groups(2)
-    assert known.of(3) == (), "there are others now"
-    assert len(known.of(2)) == 2
+    assert [[(group.id, group.version) for group in known.of(at)] for at in (1, 2, 3)] == [
+        [(1, 2), (4, 1)], [(5, 1)], [],
+    ]  # fmt: skip
+    assert known.known("t2", "texts") is image.queue_groups[5]
+    assert known.known("t2", "mails") is known.known("t3", "mails") is known.known("nowhere", "mails") is None

@@ -41,6 +41,7 @@ def _declared() -> Iterator[Row]:
         ("a negative kind", INVALID, "kind", {"kind": -1}),
         ("an unknown alternate", "UNKNOWN_EXCHANGE", "alternate_exchange", {"alternate_exchange": "nope"}),
         ("its own alternate", INVALID, "alternate_exchange", {"alternate_exchange": "new"}),
+        ("a long label", INVALID, "label", {"label": "é" * 2_049}),
         ("another of the name", "ALREADY_EXISTS", "name", {"name": EXCHANGE}),
     ):
         request: Any = exchanges_pb2.DeclareExchangeRequest
@@ -69,6 +70,7 @@ def _bound() -> Iterator[Row]:
         ("a reserved topic", EXCHANGE, INVALID, "binding.topic", {"topic": "__groups"}),
         ("to an unknown exchange", EXCHANGE, "UNKNOWN_EXCHANGE", "binding.exchange", {"exchange": "nope"}),
         ("a long key", EXCHANGE, INVALID, "binding.routing_key", {"topic": TOPIC, "routing_key": LONG_KEY}),
+        ("a long label", EXCHANGE, INVALID, "binding.label", {"topic": TOPIC, "label": "é" * 2_049}),
         ("half a star", EXCHANGE, INVALID, "binding.routing_key", {"topic": TOPIC, "routing_key": "a*"}),
         ("33 words", EXCHANGE, INVALID, "binding.routing_key", {"topic": TOPIC, "routing_key": "." * 32}),
         ("a key for headers", SPARE, INVALID, "binding.routing_key", {"topic": TOPIC, "routing_key": "a"}),

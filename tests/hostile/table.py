@@ -183,6 +183,16 @@ def topics() -> Iterator[Row]:
         yield create(what, field, **{field: value})
     for what, field, depth in BAD_DEPTHS:
         yield create(what, field, depth=depth)
+    yield create("unused backwards", "unused", unused=Duration(seconds=-1))
+    yield create("a novel for RabbitMQ", "amqp_settings", amqp_settings="x" * 8_193)
+    yield create("a nameless group", "queue_groups[0].name", queue_groups=[{}])
+    yield create("a group twice", "queue_groups[1].name", queue_groups=[{"name": "g"}] * 2)
+    yield create("too many groups", "queue_groups", queue_groups=[{"name": f"g{n}"} for n in range(101)])
+    for what, field, settings in (("no lease", "lease", {"lease": {"nanos": 1}}), ("tomorrow", "start", {"start": 9})):
+        yield create(what, f"queue_groups[0].settings.{field}", queue_groups=[{"name": "g", "settings": settings}])
+    for count in (0, 1_001):
+        several = admin_pb2.CreateTopicsRequest(topics=[admin_pb2.CreateTopicRequest(name="t")] * count)
+        yield row(f"{ADMIN}/CreateTopics", f"{count} topics", several, "INVALID_ARGUMENT", "topics")
     yield create("no time", "timeout", timeout=Duration(seconds=-(2**63)))
     for name, kind in (
         ("DescribeCluster", cluster_pb2.DescribeClusterRequest),

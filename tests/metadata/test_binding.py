@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from random import Random
 
 import pytest
 
@@ -15,7 +18,8 @@ from raftmq.errors import (
     UnknownExchange,
     UnknownTopic,
 )
-from raftmq.metadata import exchanges
+from raftmq.exchanges import Router
+from raftmq.metadata import exchanges, features
 from raftmq.metadata.events import Event, TopicDeleted
 from raftmq.metadata.exchanges import (
     Binding,
@@ -231,3 +235,74 @@ def test_exchanges_are_part_of_the_digest() -> None:
     image = bound(IMAGE, "direct", Binding(topic="orders", routing_key="a"))
     assert len({IMAGE.digest(), image.digest(), after(image, delete_exchange(image, "topic")).digest()}) == 3
     assert after(image, unbind(image, "direct", Binding(topic="orders", routing_key="a"))).digest() == IMAGE.digest()
+
+
+# -- labels, and many ------------------------------------------------------------------------------------------------
+
+
+def test_a_label_tells_bindings_apart_and_none_stands_for_any() -> None:
+    plain, one, two = (Binding(topic="orders", routing_key="a", label=label) for label in ("", "1", "2"))
+    other = Binding(topic="orders", routing_key="b", label="1")
+    image = bound(bound(IMAGE, "direct", one), "topic", one, plain, two, other, one)
+    assert image.exchanges["topic"].bindings == (one, plain, two, other)
+    assert unbind(image, "topic", two) == [BindingRemoved("topic", two)]
+    image = after(image, unbind(image, "topic", plain))
+    assert image.exchanges["topic"].bindings == (one, two, other)
+    assert isinstance(refusal(lambda: unbind(image, "topic", replace(one, label="3"))), UnknownBinding)
+    assert unbind(image, "topic", plain) == [BindingRemoved("topic", one), BindingRemoved("topic", two)]
+
+
+def test_an_exchange_keeps_its_first_label() -> None:
+    image = after(IMAGE, declare_exchange(IMAGE, ExchangeDeclared("new", FANOUT, label="first")))
+    assert declare_exchange(image, ExchangeDeclared("new", FANOUT, label="second")) == []
+    assert image.exchanges["new"].label == "first"
+
+
+def test_labels_need_the_cluster_version_that_brought_them() -> None:
+    labelled = ExchangeDeclared("new", FANOUT, label="x"), BindingAdded("spare", Binding(topic="orders", label="x"))
+    assert [features.needed_for(event) for event in labelled] == [features.AMQP] * 2
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_indexes_and_routers_follow_whatever_is_decided(seed: int) -> None:
+    rng, image = Random(seed), IMAGE
+    router = Router(image.exchanges)
+    for _ in range(400):
+        name, other = rng.choices(["spare", "direct", "topic", "more"], k=2)
+        key = "" if name == "spare" else rng.choice(["a", "a.b", "a.*", "#", "#.b"])
+        binding = rng.choice([Binding("orders", "", key), Binding("audit", "", key), Binding("", other, key)])
+        kind, alternate = {"spare": FANOUT, "direct": DIRECT}.get(name, TOPIC), rng.choice(["", other])
+        with suppress(RaftmqError):
+            if (chance := rng.random()) < 0.55:
+                image = bound(image, name, binding)
+            elif chance < 0.75:
+                image = after(image, unbind(image, name, binding))
+            elif chance < 0.93:
+                image = after(image, declare_exchange(image, ExchangeDeclared(name, kind, alternate)))
+            elif chance < 0.97:
+                image = after(image, delete_exchange(image, name, force=True))
+            else:
+                again = created(image.next_topic_id, "audit", image.next_group_id)
+                image = after(image, [TopicDeleted(image.topics["audit"].topic_id), again])
+        records = image.exchanges.values()
+        ways = {((one.topic, one.exchange), (known.name, one)) for known in records for one in known.bindings}
+        assert image.binding_count == len(ways)
+        alternates = {(("", known.alternate), (known.name, None)) for known in records if known.alternate}
+        assert {(to, way) for to, found in image.ways.items() for way in found} == {*ways, *alternates}
+        if rng.random() < 0.4 and name in image.exchanges:
+            router = Router(image.exchanges, router)
+            assert router.route(name, "a.b") == Router(image.exchanges).route(name, "a.b")
+
+
+def test_a_binding_among_thousands_is_not_compared_with_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    image = bound(IMAGE, "topic", *(Binding(topic="orders", routing_key=f"k.{number}") for number in range(2_100)))
+    router = Router(image.exchanges)
+    router.route("topic", "k.1")
+    looked_at: list[Binding] = []
+    for method in ("__eq__", "__hash__"):
+        real = getattr(Binding, method)
+        monkeypatch.setattr(Binding, method, lambda *both, real=real: looked_at.append(both[0]) or real(*both))  # type: ignore[func-returns-value]
+    image = bound(image, "topic", Binding(topic="audit", routing_key="new"))
+    assert Router(image.exchanges, router).route("topic", "new").topics == ("audit",)
+    assert len(after(image, [TopicDeleted(2)]).exchanges["topic"].bindings) == 2_100
+    assert len(looked_at) < 200

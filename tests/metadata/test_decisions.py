@@ -31,8 +31,7 @@ from raftmq.metadata.events import (
     TopicCreated,
     TopicDeleted,
 )
-from raftmq.metadata.image import MetadataImage
-from raftmq.metadata.placement import Load
+from raftmq.metadata.image import Load, MetadataImage
 from raftmq.metadata.topics import INTERNAL_PARTITIONS, CreateTopic, TopicPolicy, create_internal_topic
 from raftmq.partition.message_ids import DEFAULT_WINDOW
 from raftmq.records.batch import partition_for_key
@@ -203,7 +202,7 @@ class TestCreateTopic:
     def test_new_topics_go_where_there_is_room(self) -> None:
         one = CreateTopic("a", partitions=2, replication_factor=1)
         image = replayed(THREE, topics.create_topic(THREE, one, POLICY))
-        assert topics.loads(image) == {1: Load(1, 1), 2: Load(1, 1)}
+        assert image.loads == {1: Load(1, 1), 2: Load(1, 1)}
         wish = CreateTopic("b", partitions=1, replication_factor=1)
         (event,) = topics.create_topic(image, wish, POLICY)
         assert isinstance(event, TopicCreated)

@@ -9,7 +9,6 @@ from raftmq.ids import GroupId, NodeId
 from raftmq.metadata import nodes, operations, topics
 from raftmq.metadata.events import MoveBegun
 from raftmq.metadata.image import MetadataImage, OperationRecord, PartitionRecord
-from raftmq.metadata.placement import Load
 from raftmq.metadata.topics import CreateTopic
 from tests.metadata.test_decisions import POLICY, cluster, registration, replayed
 
@@ -81,22 +80,3 @@ def test_a_partition_that_no_live_node_can_take_holds_up_no_other() -> None:
     begun = next_moves(image)
     assert begun, "two of these have a node that is live and free"
     assert {image.groups[move.group][0] for move in begun} == {"orders"}
-
-
-def test_the_loads_of_all_nodes_are_not_counted_anew_for_each_replica_that_is_drained(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """With 1,000 partitions that took seconds, and cost the controller's leader its office."""
-    image = cluster(4)
-    image = replayed(image, topics.create_topic(image, CreateTopic("orders", partitions=100), POLICY))
-    counted: list[MetadataImage] = []
-
-    def loads(image: MetadataImage) -> dict[NodeId, Load]:
-        counted.append(image)
-        return topics.loads(image)
-
-    monkeypatch.setattr(operations, "loads", loads)
-    image = replayed(image, operations.drain_node(image, SOURCE, in_sync(image), 1))
-    assert draining(image).moves >= 75
-    assert len(next_moves(image)) == operations.MOVES_AT_ONCE
-    assert len(counted) <= operations.MOVES_AT_ONCE

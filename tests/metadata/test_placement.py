@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 from raftmq.errors import NotEnoughReplicas
 from raftmq.ids import NodeId, ReplicaId, StoreId
-from raftmq.metadata.placement import Assignment, Candidate, Load, place
+from raftmq.metadata.image import Load
+from raftmq.metadata.placement import Assignment, Candidate, place
 
 
 def node(number: int, rack: str = "", *, fenced: bool = False) -> Candidate:

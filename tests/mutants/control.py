@@ -9,6 +9,7 @@ from typing import Any
 from raftmq.controller import reconciler
 from raftmq.controller.control_loop import Sessions
 from raftmq.controller.controller import Controller
+from raftmq.controller.decisions import Decisions
 from raftmq.controller.reconciler import ReplayProgress
 from raftmq.metadata import topics
 from raftmq.raft.types import Role
@@ -24,11 +25,7 @@ LEADING = "tests/replica/test_leading.py"
 @mutant(AREA, DECISIONS_IN_ORDER, "test_a_caller_that_goes_away_does_not_hold_up_the_next_one")
 def decide_on_an_old_image(patch: Patch) -> None:
     """The controller decides before everything in its log is applied."""
-
-    async def at_once(self: Controller, deadline: float) -> None:
-        self._leading()
-
-    patch.setattr(Controller, "_caught_up", at_once)
+    patch.setattr(Decisions, "_is_caught_up", staticmethod(lambda group: True))
 
 
 @mutant(AREA, "tests/controller/test_reconciler.py", "test_an_image_that_is_replayed_after_a_restart_moves_nothing")

@@ -1,0 +1,147 @@
+"""Mappings that never change, from which changed ones are made without copying them, and that know what differs.
+
+An image has thousands of topics and bindings, an event changes one of them, and every node replays every event at each
+start. So a changed mapping shares the bulk of its entries with the one that it was made from, and has a small
+dictionary of its own on top. That is folded into a new bulk when it has grown to about the square root of it, or when
+somebody goes through all entries anyway. Keys are in the order that a ``dict`` would have.
+
+Whoever follows images (replicas, routers) asks for the keys that differ from the mapping that it saw last, and does
+work for those only.
+"""
+
+from __future__ import annotations
+
+from collections.abc import ItemsView, Iterable, Iterator, KeysView, Mapping, ValuesView
+from typing import Any, Generic, TypeVar
+
+KeyT = TypeVar("KeyT")
+ValueT = TypeVar("ValueT")
+
+REMEMBERED = 1_000
+"""Changes in a row of which a mapping knows the keys. Then it begins anew, and its followers compare everything
+once."""
+_ABSENT: Any = object()
+
+
+class _Change(Generic[KeyT]):
+    """The keys by which a mapping differs from the one that it was made from, and that one's change."""
+
+    __slots__ = ("before", "count", "keys")
+
+    def __init__(self, keys: tuple[KeyT, ...] = (), before: _Change[KeyT] | None = None) -> None:
+        self.keys = keys
+        self.before = before
+        self.count: int = 0 if before is None else before.count + 1
+
+
+class SharedMap(Mapping[KeyT, ValueT]):
+    """See the module docstring. Invariant: the entries are those of `_bulk` without the keys `_gone`, then updated by
+    `_newer`. Dictionaries that two mappings share are never written to."""
+
+    __slots__ = ("_bulk", "_change", "_gone", "_length", "_newer")
+
+    def __init__(self, entries: Mapping[KeyT, ValueT] | None = None) -> None:
+        self._bulk: dict[KeyT, ValueT] = dict(entries or {})
+        self._gone: set[KeyT] = set()
+        self._newer: dict[KeyT, ValueT] = {}
+        self._length = len(self._bulk)
+        self._change: _Change[KeyT] = _Change()
+
+    def get(self, key: KeyT, default: Any = None, /) -> Any:
+        if self._newer and key in self._newer:
+            return self._newer[key]
+        return default if self._gone and key in self._gone else self._bulk.get(key, default)
+
+    def __getitem__(self, key: KeyT) -> ValueT:
+        found: ValueT = self.get(key, _ABSENT)
+        if found is _ABSENT:
+            raise KeyError(key)
+        return found
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._newer or (key in self._bulk and key not in self._gone)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __iter__(self) -> Iterator[KeyT]:
+        return iter(self._folded())
+
+    def keys(self) -> KeysView[KeyT]:
+        return self._folded().keys()
+
+    def values(self) -> ValuesView[ValueT]:
+        return self._folded().values()
+
+    def items(self) -> ItemsView[KeyT, ValueT]:
+        return self._folded().items()
+
+    def __repr__(self) -> str:
+        return repr(self._folded())
+
+    def changed(self, changes: Mapping[KeyT, ValueT], gone: Iterable[KeyT] = ()) -> SharedMap[KeyT, ValueT]:
+        """The same entries without the keys `gone`, and then with `changes`."""
+        if (len(self._newer) + len(self._gone)) ** 2 > 2 * len(self._bulk):
+            self._folded()
+        after: SharedMap[KeyT, ValueT] = object.__new__(SharedMap)
+        after._bulk, after._gone, after._newer = self._bulk, self._gone.copy(), self._newer.copy()
+        removed = [key for key in dict.fromkeys(gone) if key in self]
+        for key in removed:
+            after._newer.pop(key, None)
+            after._gone.add(key)
+        after._length = self._length - len(removed) + sum(key not in after for key in changes)
+        after._newer.update(changes)
+        after._change = _Change((*removed, *changes), self._change) if self._change.count < REMEMBERED else _Change()
+        return after
+
+    def touched_since(self, before: Mapping[KeyT, ValueT]) -> list[KeyT] | None:
+        """The keys that were set or removed on the way from `before` to this mapping, in the order in which that was
+        last done to each. None: the way is not known."""
+        if not isinstance(before, SharedMap):
+            return None
+        keys: list[KeyT] = []
+        change = self._change
+        while change is not before._change:
+            if change.before is None or change.count <= before._change.count:
+                return None
+            keys += reversed(change.keys)
+            change = change.before
+        return list(dict.fromkeys(keys))[::-1]
+
+    def _folded(self) -> dict[KeyT, ValueT]:
+        if self._newer or self._gone:
+            bulk = self._bulk.copy()
+            for key in self._gone:
+                bulk.pop(key, None)
+            bulk.update(self._newer)
+            self._bulk, self._gone, self._newer = bulk, set(), {}
+        return self._bulk
+
+
+def _shared(mapping: Mapping[KeyT, ValueT]) -> SharedMap[KeyT, ValueT]:
+    return mapping if type(mapping) is SharedMap else SharedMap(mapping)
+
+
+def with_changes(mapping: Mapping[KeyT, ValueT], changes: Mapping[KeyT, ValueT]) -> Mapping[KeyT, ValueT]:
+    return _shared(mapping).changed(changes)
+
+
+def without(mapping: Mapping[KeyT, ValueT], gone: Iterable[KeyT]) -> Mapping[KeyT, ValueT]:
+    return _shared(mapping).changed({}, gone)
+
+
+def touched(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list[KeyT] | None:
+    """See ``SharedMap.touched_since``."""
+    return after.touched_since(before) if isinstance(after, SharedMap) else None
+
+
+def differences(
+    before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]
+) -> list[tuple[ValueT | None, ValueT | None]]:
+    """(old, new) of each key whose value is another object `after` than `before`. None: there is no such key. It takes
+    no longer than there are differences, if one mapping was made from the other."""
+    if after is before:
+        return []
+    keys = touched(before, after)
+    pairs = ((before.get(key), after.get(key)) for key in (dict.fromkeys((*before, *after)) if keys is None else keys))
+    return [(old, new) for old, new in pairs if old is not new]
