@@ -7,7 +7,7 @@ be agreed on, and nothing is stored: a fact is of no use once its node is gone.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import TypeVar
@@ -16,7 +16,7 @@ from raftmq.amqp.declarations import Declared, from_label
 from raftmq.exchanges.matching import Headers, Matcher
 from raftmq.frozen import frozen
 from raftmq.ids import NodeId
-from raftmq.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord
+from raftmq.metadata.exchanges import Binding, BindingHeader, Bindings, ExchangeRecord
 
 
 class Kind(IntEnum):
@@ -66,33 +66,6 @@ def place_of(topic: str) -> tuple[NodeId, str] | None:
     return (NodeId(int(node)), queue) if colon else None
 
 
-class _Bindings:
-    """Those of one exchange. They come and go by the thousand, so a change costs the same however many there are: a
-    binding that is gone stays in the matcher until those are the most."""
-
-    def __init__(self) -> None:
-        self.present: dict[Binding, None] = {}
-        self._matched: set[Binding] = set()
-        self._matcher: Matcher | None = None
-
-    def add(self, binding: Binding) -> None:
-        self.present[binding] = None
-        if self._matcher is not None and binding not in self._matched:
-            self._matched.add(binding)
-            self._matcher.add(binding)
-
-    def remove(self, binding: Binding) -> None:
-        del self.present[binding]
-        if len(self._matched) > 2 * len(self.present):
-            self._matcher, self._matched = None, set()
-
-    def fitting(self, kind: ExchangeKind, key: str, headers: Headers) -> list[Binding]:
-        if self._matcher is None or self._matcher.exchange.kind is not kind:
-            self._matcher = Matcher(ExchangeRecord("", kind, bindings=tuple(self.present)))
-            self._matched = set(self.present)
-        return [binding for binding in self._matcher.fitting(key, headers) if binding in self.present]
-
-
 class Directory:
     """Queues go by ``own_name``."""
 
@@ -109,7 +82,8 @@ class Directory:
         self._copies: dict[NodeId, _Copy] = {}
         self._homes: dict[str, dict[NodeId, Home]] = {}
         self._consumers: dict[str, dict[NodeId, str]] = {}
-        self._bindings: dict[str, _Bindings] = {}
+        self._bindings: dict[str, Bindings] = {}
+        self._matchers: dict[str, Matcher] = {}
 
     # -- what is known -----------------------------------------------------------------------------------------------
 
@@ -129,9 +103,15 @@ class Directory:
     def has_bindings(self, exchange: str) -> bool:
         return exchange in self._bindings
 
-    def fitting(self, exchange: ExchangeRecord, key: str, headers: Headers) -> Sequence[Binding]:
+    def fitting(self, exchange: ExchangeRecord, key: str, headers: Headers) -> Collection[Binding]:
         bindings = self._bindings.get(exchange.name)
-        return () if bindings is None else bindings.fitting(exchange.kind, key, headers)
+        if bindings is None:
+            return ()
+        matcher = self._matchers.get(exchange.name)
+        if matcher is None or matcher.exchange.bindings is not bindings or matcher.exchange.kind is not exchange.kind:
+            record = ExchangeRecord(exchange.name, exchange.kind, bindings=bindings)
+            matcher = self._matchers[exchange.name] = Matcher(record) if matcher is None else matcher.following(record)
+        return matcher.fitting(key, headers)
 
     def bound_exchanges(self) -> Iterator[str]:
         return iter(self._bindings)
@@ -213,10 +193,11 @@ class Directory:
         exchange, key, listed, any_of, label = json.loads(text)
         headers = tuple(BindingHeader(name, bytes.fromhex(value)) for name, value in listed)
         binding = Binding(f"{node}:{queue}", "", key, headers, any_of, label)
-        bindings = self._bindings.setdefault(exchange, _Bindings())
-        (bindings.add if is_bound else bindings.remove)(binding)
-        if not bindings.present:
+        before = self._bindings.get(exchange) or Bindings()
+        self._bindings[exchange] = before.changed(added=[binding]) if is_bound else before.changed(removed=[binding])
+        if not self._bindings[exchange]:
             del self._bindings[exchange]
+            self._matchers.pop(exchange, None)
 
 
 def _put(index: dict[str, dict[NodeId, T]], queue: str, node: NodeId, value: T | None) -> None:

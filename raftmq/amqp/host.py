@@ -80,8 +80,7 @@ class VirtualHost:
             return
         self._image = image
         self.telling.set_nodes(image.nodes)
-        if image.topics is not before.topics or image.exchanges is not before.exchanges:
-            self.queues.metadata_changed()
+        self.queues.follow_metadata()
         if image.rules is not before.rules or image.users is not before.users:
             for connection in list(self.connections):
                 connection.expect_rights()

@@ -31,6 +31,7 @@ from raftmq.amqp.telling import Telling
 from raftmq.amqp.topics import Topic
 from raftmq.errors import NotFound, PreconditionFailed
 from raftmq.ids import NodeId
+from raftmq.metadata.image import MetadataImage
 from raftmq.records.state import TopicKind
 
 _log = structlog.get_logger(__name__)
@@ -61,6 +62,7 @@ class Queues:
         self._directory = directory
         self._telling = telling
         self.in_memory: dict[str, MemoryQueue] = {}
+        self._image = MetadataImage()
         self._topics: dict[str, Topic] = {}
         self._nodes: dict[NodeId, OtherNode] = {}
         self._leased: WeakValueDictionary[str, LeasedQueue] = WeakValueDictionary()
@@ -258,14 +260,17 @@ class Queues:
         _log.warning("amqp queue gives way to another of its name", queue=queue.key, to=to)
         self.delete_now(queue)
 
-    def metadata_changed(self) -> None:
+    def follow_metadata(self) -> None:
         """End what has lost its topic or its exchange."""
-        image = self._parts.cluster.image
+        before, image = self._image, self._parts.cluster.image
+        self._image = image
+        if image.topics is before.topics and image.exchanges is before.exchanges:
+            return
         for key, topic in list(self._topics.items()):
             if (record := image.topics.get(key)) is None or record.topic_id != topic.identity:
                 del self._topics[key]
                 self._end_if_replaced(key)
-        for key in image.topics.keys() & self.in_memory.keys():
+        for key in [key for key in self.in_memory if key in image.topics]:
             self._give_way(self.in_memory[key], "a topic")
         if gone := {name for name in self._directory.bound_exchanges() if name not in image.exchanges}:
             for queue in self.in_memory.values():

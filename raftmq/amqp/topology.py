@@ -31,7 +31,7 @@ from raftmq.amqp.telling import Telling
 from raftmq.broker.exchanges import wire_binding
 from raftmq.broker.queues.groups import settings_to_proto
 from raftmq.errors import AlreadyExists, NotFound, RaftmqError, UnknownBinding, UnknownExchange, UnknownTopic
-from raftmq.metadata.exchanges import Binding, ExchangeRecord, check_binding, leads_to
+from raftmq.metadata.exchanges import Binding, ExchangeRecord, check_binding
 from raftmq.v1 import admin_pb2, exchanges_pb2
 
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
@@ -51,7 +51,7 @@ class Topology:
         """Return when all nodes know what the controller has decided so far."""
         await self._cluster.catch_up(CATCH_UP_MS)
         await self._telling.told(self._cluster.image.version)
-        self._queues.metadata_changed()
+        self._queues.follow_metadata()
 
     # -- queues ------------------------------------------------------------------------------------------------------
 
@@ -126,7 +126,7 @@ class Topology:
         elif (remote := _remote(queue)) is not None:
             await remote.ask(Call.DELETE)
         else:
-            sources = self._sources(Binding(topic=queue.key))
+            sources = self._sources(topic=queue.key)
             with suppress(UnknownTopic):
                 await who.change(
                     "Admin.DeleteTopic", admin_pb2.DeleteTopicRequest(name=queue.key), session.to_delete(queue.key)
@@ -191,8 +191,8 @@ class Topology:
             return
         if if_unused and self._has_bindings(exchange):
             raise precondition_failed(f"{thing('exchange', name)} in use")
-        request.force = any(leads_to(other, exchange.name) for other in self._cluster.image.exchanges.values())
-        sources = self._sources(Binding(exchange=exchange.name))
+        request.force = ("", exchange.name) in self._cluster.image.ways
+        sources = self._sources(exchange=exchange.name)
         with suppress(UnknownExchange):
             await who.change("Exchanges.DeleteExchange", request)
         await self._known_everywhere()
@@ -201,13 +201,10 @@ class Topology:
     def _has_bindings(self, exchange: ExchangeRecord) -> bool:
         return bool(exchange.bindings) or self._directory.has_bindings(exchange.name)
 
-    def _sources(self, to: Binding) -> list[str]:
-        """Exchanges that delete themselves, and have a binding to the topic or exchange of `to`."""
+    def _sources(self, topic: str = "", exchange: str = "") -> list[str]:
+        """Exchanges that have a binding to a topic, or to an exchange."""
         return [
-            exchange.name
-            for exchange in self._cluster.image.exchanges.values()
-            if exchange_of(exchange).auto_delete
-            and any((binding.topic, binding.exchange) == (to.topic, to.exchange) for binding in exchange.bindings)
+            source for source, binding in self._cluster.image.ways.get((topic, exchange), ()) if binding is not None
         ]
 
     async def unbound(self, exchanges: Iterable[str]) -> None:
@@ -217,7 +214,7 @@ class Topology:
         while waiting:
             exchange = self._cluster.image.exchanges.get(waiting.pop())
             if exchange is not None and exchange_of(exchange).auto_delete and not self._has_bindings(exchange):
-                waiting += self._sources(Binding(exchange=exchange.name))
+                waiting += self._sources(exchange=exchange.name)
                 try:
                     request = exchanges_pb2.DeleteExchangeRequest(name=exchange.name, force=True)
                     await self._parts.call("Exchanges.DeleteExchange", request)

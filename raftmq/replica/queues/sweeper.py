@@ -121,9 +121,9 @@ class Sweeper:
         if self._is_busy or not (self._group.is_watched or state.frontier < self._leader.machine.prioritized_below):
             return None
         wait, (tick, wall_ms), ttl_ms = inf, self._leader.stamp(), self._group.record.settings.message_ttl_ms
-        if self._overflow_op(state, state.frontier) is not None:
-            wait = 0
-        elif not self._group.lookahead.is_busy and state.frontier < self._wanted_below(state):
+        if self._overflow_op(state, state.frontier) is not None or (
+            not self._group.lookahead.is_busy and state.frontier < self._wanted_below(state)
+        ):
             wait = 0
         elif self._group.is_watched:
             moments = ((state.next_tick(), tick), (state.next_wall(), wall_ms))
@@ -229,7 +229,7 @@ class Sweeper:
         """Let the records before `end` expire that were too old at `wall_ms`."""
         group, leader, state = self._group, self._leader, self._group.state
         if state is None or not self._may_be_too_old(state, wall_ms, end):
-            return
+            return None
         first, until_ms = _first_mortal(state), wall_ms - group.record.settings.message_ttl_ms
         batch = await leader.records.attempt(Offset(first))
         if isinstance(batch, RaftmqError):
