@@ -1,0 +1,143 @@
+"""What others wrote to test RabbitMQ's clients, against real nodes.
+
+Only amqp091-go's tests travel with their package. For the others, `AMQP_CHECKOUTS` names a folder with checkouts of
+pika, py-amqp, kombu, amqplib and rabbitmq-java-client under these names; a suite that is not there is skipped.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftmq.cli.supervisor import LocalCluster
+from tests.integration.test_kafka_suites import run
+from tests.integration.toolchains import built, copied, fetched, tool
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800), pytest.mark.new_nodes]
+
+CHECKOUTS = "AMQP_CHECKOUTS"
+PYTHON_PACKAGES = ("pytest", "pytest-timeout", "pytest-rerunfailures", "amqp", "kombu", "twisted", "tornado", "gevent")
+PIKA_NOT_MEANT = ()
+JAVA_CLASSES_LEFT_OUT = (
+    "ConnectionOpen", "MicrometerObservationCollectorMetrics",  # know the port by heart
+    "ConnectionRecovery", "TopologyRecoveryFiltering", "TopologyRecoveryRetry", "Metrics", "Policies", "UserIDHeader",
+    "ClusteredTestBase",  # run rabbitmqctl
+    "FunctionalTestSuite",
+)  # fmt: skip
+JAVA_DIFFERS: dict[str, str] = {}
+"""Tests of the Java client that want what docs/rabbitmq.md names as different."""
+
+
+def port_of(cluster: LocalCluster) -> str:
+    return str(cluster.config.nodes[0].amqp_port)
+
+
+def checkout(name: str, directory: Path) -> Path:
+    """A copy, which may be changed."""
+    source = Path(os.environ.get(CHECKOUTS, "")) / name
+    if CHECKOUTS not in os.environ or not source.is_dir():
+        pytest.skip(f"{CHECKOUTS} names no folder with a checkout of {name}")
+    return shutil.copytree(source, directory / name, ignore=shutil.ignore_patterns(".git"))
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    """pytest, beside what those suites need."""
+    if CHECKOUTS not in os.environ:
+        pytest.skip(f"{CHECKOUTS} names no folder with checkouts")
+    place = tmp_path_factory.mktemp("suites")
+    built([sys.executable, "-m", "venv", "venv"], place)
+    fetched([str(place / "venv/bin/pip"), "install", "--quiet", *PYTHON_PACKAGES], place)
+    return [str(place / "venv/bin/python"), "-m", "pytest", "-q", "--timeout", "120", "--tb", "short"]
+
+
+def passed(said: str) -> int:
+    print(said[-200:])
+    return int(re.findall(r"(\d+) passed", said)[-1])
+
+
+async def test_those_of_py_amqp(cluster: LocalCluster, python: list[str], tmp_path: Path) -> None:
+    command = [*python, "-E", "rabbitmq", "t/integration/test_rmq.py", "-k", "not tls"]
+    said = await run(
+        command, checkout("py-amqp", tmp_path), RABBITMQ_HOST="127.0.0.1", RABBITMQ_5672_TCP=port_of(cluster)
+    )
+    assert passed(said) >= 10
+
+
+async def test_those_of_kombu(cluster: LocalCluster, python: list[str], tmp_path: Path) -> None:
+    command = [*python, "-E", "py-amqp", "t/integration/test_py_amqp.py"]
+    said = await run(
+        command, checkout("kombu", tmp_path), RABBITMQ_HOST="127.0.0.1", RABBITMQ_5672_TCP=port_of(cluster)
+    )
+    assert passed(said) >= 40
+
+
+async def test_those_of_pika(cluster: LocalCluster, python: list[str], tmp_path: Path) -> None:
+    place = checkout("pika", tmp_path)
+    for file in (place / "tests/base/async_test_base.py", *place.glob("tests/acceptance/*.py")):
+        file.write_text(file.read_text().replace("5672", port_of(cluster)))
+    names = ("blocking_adapter_test", "thread_safe_connection_test", "async_adapter_tests")
+    chosen = " and ".join(f"not {name}" for name in ("tls", *PIKA_NOT_MEANT))
+    said = await run([*python, *(f"tests/acceptance/{name}.py" for name in names), "-k", chosen], place)
+    assert passed(said) >= 300
+
+
+async def test_those_of_amqplib(cluster: LocalCluster, tmp_path: Path) -> None:
+    place = checkout("amqplib", tmp_path)
+    fetched([tool("npm"), "install", "--omit=dev", "--ignore-scripts", "--no-audit", "--no-fund"], place)
+    command = [tool("node"), "--test", "--test-timeout=120000", "test/channel_api.test.js"]
+    said = await run(command, place, URL=f"amqp://127.0.0.1:{port_of(cluster)}")
+    print(said[-200:])
+    assert "# fail 0" in said
+
+
+async def test_those_of_amqp091_go(cluster: LocalCluster, tmp_path: Path) -> None:
+    go, place = tool("go"), copied("amqp091-go", tmp_path)
+    fetched([go, "mod", "download"], place, GOTOOLCHAIN="local")
+    command = [
+        go,
+        "test",
+        "-tags",
+        "integration",
+        "github.com/rabbitmq/amqp091-go",
+        "-v",
+        "-count=1",
+        "-run",
+        "Integration",
+    ]
+    said = await run(command, place, GOTOOLCHAIN="local", AMQP_URL=f"amqp://guest:guest@127.0.0.1:{port_of(cluster)}/")
+    print(said.count("--- PASS"), "passed")
+    assert said.count("--- PASS") >= 40
+
+
+async def test_those_of_the_java_client(cluster: LocalCluster, tmp_path: Path) -> None:
+    """Its own build would start RabbitMQ: so its functional tests are compiled against the released client."""
+    sources = checkout("rabbitmq-java-client", tmp_path) / "src/test/java"
+    place = copied("amqp-java-suite", tmp_path)
+    fetched([tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place)
+    utilities = sources / "com/rabbitmq/client/test/TestUtils.java"
+    told = f'connectionFactory.setHost("127.0.0.1"); connectionFactory.setPort({port_of(cluster)});'
+    utilities.write_text(
+        utilities.read_text().replace("setIoLayer(connectionFactory);", f"{told} setIoLayer(connectionFactory);")
+    )
+    files = [
+        file for file in sorted(utilities.parent.glob("functional/*.java")) if file.stem not in JAVA_CLASSES_LEFT_OUT
+    ]
+    built(
+        [tool("javac"), "-nowarn", "-cp", "libs/*", "-sourcepath", str(sources), "-d", "classes", *map(str, files)],
+        place,
+    )
+    command = [
+        tool("java"), "-Dio.layer=socket", "-cp", "libs/*:classes", "org.junit.platform.console.ConsoleLauncher",
+        "execute", "--disable-ansi-colors", "--details=summary", "--include-classname=.*",
+        *(f"--exclude-methodname=.*{name}.*" for name in ("[rR]estart", *JAVA_DIFFERS)),
+        *(f"--select-class=com.rabbitmq.client.test.functional.{file.stem}" for file in files),
+    ]  # fmt: skip
+    said = await run(command, place)
+    print(said[-600:])
+    assert int(re.findall(r"(\d+) tests successful", said)[-1]) >= 200
