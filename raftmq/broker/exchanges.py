@@ -346,7 +346,7 @@ class ExchangeService:
             info = response.exchanges.add()
             info.CopyFrom(_info(image.exchanges[name], brief=True))
             async for binding in in_turn(() if request.brief else image.exchanges[name].bindings):
-                info.bindings.append(_wire(binding))
+                info.bindings.append(wire_binding(binding))
         return response
 
     async def trace_route(
