@@ -14,6 +14,7 @@ from dataclasses import asdict, field
 from functools import lru_cache
 from typing import Any
 
+from raftmq.access.rules import is_own
 from raftmq.amqp import fields
 from raftmq.amqp.envelopes import TTL_MS_MAX
 from raftmq.amqp.fields import Table
@@ -38,7 +39,8 @@ BUILT_IN = {
 DELAYED = "x-delayed-message"
 _KINDS = {kind.name.lower(): kind for kind in ExchangeKind}
 _NAME_MAX = 249
-_FOREIGN = re.compile(r"[^a-zA-Z0-9._-]|^_(?=_)|^\.(?=\.?$)")
+_DEPTH_MAX = 2**62
+_FOREIGN = re.compile(r"[^a-zA-Z0-9._-]|^\.(?=\.?$)")
 
 
 @lru_cache(4_096)
@@ -46,6 +48,8 @@ def own_name(name: str) -> str:
     """The name of the topic or exchange that stands for one of AMQP's, which may have any characters: ``w1@host`` is
     ``w1_x40_host``. Names that raftmq takes stay as they are, so both spellings mean the same."""
     own = _FOREIGN.sub(lambda found: f"_x{ord(found[0]):x}_", name)
+    if is_own(own):
+        own = f"_x5f_{own[1:]}"
     if len(own) <= _NAME_MAX:
         return own
     return f"{own[: _NAME_MAX - 33]}-{hashlib.sha256(name.encode()).hexdigest()[:32]}"
@@ -92,6 +96,7 @@ def from_label(label: str) -> Declared | None:
         declared = Declared(**json.loads(label))
         rules = _OF_EXCHANGES if declared.type else _OF_QUEUES
         is_sound = isinstance(declared.name, str) and all(rules[name](one) for name, one in declared.arguments.items())
+        is_sound = is_sound and (not declared.type or declared.kind in ExchangeKind)
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None
     return declared if is_sound else None
@@ -174,7 +179,9 @@ def declared_exchange(
 ) -> Declared:
     """Raises Refusal."""
     if kind not in _KINDS and kind != DELAYED:
-        raise Refusal(Code.COMMAND_INVALID, f"unknown exchange type '{kind}'")
+        raise precondition_failed(f"unknown exchange type '{kind}'")
+    if name.startswith("__"):
+        raise Refusal(Code.ACCESS_REFUSED, f"exchange name '{name}' contains reserved prefix '__'")
     given = _checked(arguments, _OF_EXCHANGES, thing("exchange", name))
     if kind == DELAYED and "x-delayed-type" not in given:
         raise precondition_failed(f"invalid arg 'x-delayed-type' for {thing('exchange', name)}: it is required")
@@ -224,8 +231,8 @@ def group_settings(declared: Declared) -> QueueSettings:
         at_overflow=fate,
         message_ttl_ms=0 if ttl_ms is None else ttl_ms or AT_ONCE_MS,
         deliveries_max=given.get("x-delivery-limit", -1) + 1,
-        max_depth_records=given.get("x-max-length", 0),
-        max_depth_bytes=given.get("x-max-length-bytes", 0),
+        max_depth_records=min(given.get("x-max-length", 0), _DEPTH_MAX),
+        max_depth_bytes=min(given.get("x-max-length-bytes", 0), _DEPTH_MAX),
         overflow="drop_oldest" if is_limited and given.get("x-overflow") != "reject-publish" else "reject",
         depth_counts_leased=False,
         single_active_worker=given.get("x-single-active-consumer", False),

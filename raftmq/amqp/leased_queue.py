@@ -87,8 +87,8 @@ class LeasedQueue(Queue):
         self._leases: dict[_Lease, None] = {}
         self._verdicts: dict[Verdict, list[Message]] = {}
         self._settled = Progress()
-        self._has_returned = False
-        """Messages were put back since the last call for more."""
+        self._returned = 0
+        """How far that has to come for all messages to be back that were put back."""
         self._is_waiting = False
         self._wanted = asyncio.Event()
         self._pulling: asyncio.Task[None] | None = None
@@ -112,9 +112,8 @@ class LeasedQueue(Queue):
         try:
             while self.consumers:
                 self._wanted.clear()
-                if self._has_returned:  # they come before the next ones
-                    self._has_returned = False
-                    await self._settled.caught_up()
+                if self._settled.ended < self._returned:  # they come before the next ones
+                    await self._settled.reached(self._returned)
                 elif self._surplus or not (room := self.consumers.room(RECEIVE_MAX)):
                     await self._wait_for_room()
                 else:
@@ -203,7 +202,7 @@ class LeasedQueue(Queue):
         self._verdicts.setdefault(verdict, []).extend(messages)
         self._settled.begun += 1
         if verdict is Verdict.REQUEUE or verdict is Verdict.UNDELIVERED:
-            self._has_returned = True
+            self._returned = self._settled.begun
         if self._settling is None:
             self._settling = self._parts.spawn(self._settle_all())
 
@@ -250,14 +249,18 @@ class LeasedQueue(Queue):
     # -- what channels ask -------------------------------------------------------------------------------------------
 
     async def flush(self) -> None:
+        await self._until_all_is_there()
+        await self._settled.caught_up()
+
+    async def _until_all_is_there(self) -> None:
         await self.source.flush()
         if self._leaving is not None:
             await asyncio.wait({self._leaving})
         self._give_back()
-        await self._settled.caught_up()
+        await self._settled.reached(self._returned)
 
     async def get(self) -> tuple[Message | None, int]:
-        await self.flush()
+        await self._until_all_is_there()  # the acknowledgement of the one before may go along with it
         worker, attempt = self._new_worker(), secrets.token_hex(8)
         received = await self._patiently(lambda: self.source.receive(worker, attempt, 1, 0), lambda: not self.is_gone)
         messages, ready = received or ([], 0)

@@ -28,7 +28,6 @@ class Outbox(ABC, Generic[ItemT]):
         self._parts = parts
         self._waiting: deque[tuple[ItemT, int, Receipt]] = deque()
         self._progress = Progress()
-        self._ended = 0
         self._sending: asyncio.Task[None] | None = None
 
     def _add(self, item: ItemT, size: int, receipt: Receipt) -> None:
@@ -49,8 +48,7 @@ class Outbox(ABC, Generic[ItemT]):
                 errors = await self._send(items)
                 for receipt, error in zip(receipts, errors or [None] * len(items), strict=True):
                     receipt.done(error)
-                self._ended += len(items)
-                self._progress.reach(self._ended)
+                self._progress.reach(self._progress.ended + len(items))
         finally:
             self._sending = None
 

@@ -163,17 +163,19 @@ class Progress:
 
     def __init__(self) -> None:
         self.begun = 0
-        self._ended = 0
+        self.ended = 0
         self._changed: asyncio.Event | None = None
 
     def reach(self, ended: int) -> None:
-        self._ended = max(ended, self._ended)
+        self.ended = max(ended, self.ended)
         if self._changed is not None:
             self._changed.set()
             self._changed = None
 
     async def caught_up(self) -> None:
-        wanted = self.begun
-        while self._ended < wanted:
+        await self.reached(self.begun)
+
+    async def reached(self, wanted: int) -> None:
+        while self.ended < wanted:
             self._changed = self._changed or asyncio.Event()
             await self._changed.wait()

@@ -63,7 +63,6 @@ class Publishing:
         self._confirmed = 0
         self._is_confirming = False
         self._progress = Progress()
-        self._ended = 0
         self._failures = 0
 
     # -- frames ------------------------------------------------------------------------------------------------------
@@ -215,9 +214,7 @@ class Publishing:
 
     def _on_receipt(self, receipt: Receipt) -> None:
         self._connection.arrived(receipt.size)
-        self._ended += 1
-        if self._ended == self._progress.begun:
-            self._progress.reach(self._ended)
+        self._progress.reach(self._progress.ended + 1)
         if (error := receipt.error) is not None:
             if isinstance(error, UnknownTopic):
                 receipt.error = None  # it has gone with its queue

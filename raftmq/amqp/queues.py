@@ -29,7 +29,7 @@ from raftmq.amqp.queue import ELSEWHERE, Queue
 from raftmq.amqp.remote import OtherNode, RemoteQueue
 from raftmq.amqp.telling import Telling
 from raftmq.amqp.topics import Topic
-from raftmq.errors import NotFound, PreconditionFailed
+from raftmq.errors import NotFound, PreconditionFailed, Unavailable
 from raftmq.ids import NodeId
 from raftmq.metadata.image import MetadataImage
 from raftmq.records.state import TopicKind
@@ -80,15 +80,17 @@ class Queues:
             return topic
         if (queue := self.in_memory.get(key)) is not None:
             return queue
-        home = self._directory.home(key) or self._named_home(key)
+        home = self._home(key)
         if home is None:
             return None
         if home.node not in self._nodes:
             self._nodes[home.node] = OtherNode(self._parts, home.node, self._telling.look_for)
         return RemoteQueue(key, home, self._nodes[home.node])
 
-    def _named_home(self, key: str) -> Home | None:
-        """Of a queue for replies, which may be needed before its node has told of it."""
+    def _home(self, key: str) -> Home | None:
+        """A queue for replies may be needed before its node has told of it."""
+        if (home := self._directory.home(key)) is not None:
+            return home
         made_up = _MADE_UP.fullmatch(key)
         if made_up is None or not self._directory.knows(node := NodeId(int(made_up[1]))):
             return None
@@ -109,19 +111,26 @@ class Queues:
     async def find(self, key: str, *, is_expected: bool = True) -> Queue | None:
         """As ``known``, but sure that a queue in another node's memory is there. `is_expected`: and that a topic is
         not, which may have been made a moment ago. Raises RaftmqError."""
-        source = self.target(key)
-        if isinstance(source, MemoryQueue):
-            await source.claimed.wait()
-        elif isinstance(source, RemoteQueue):
-            await self._telling.look_for(source.home.node)
-            if isinstance(source := self.target(key), RemoteQueue):
-                try:
-                    await source.count(is_use=False)
-                except NotFound:
-                    return None
-        elif source is None and is_expected:
+        if is_expected and self.target(key) is None:
             await self._parts.cluster.catch_up(CATCH_UP_MS)
-        return self.known(key)
+        while True:  # a claim that is withdrawn may be followed by another
+            source = self.target(key)
+            if isinstance(source, MemoryQueue) and not source.claimed.is_set():
+                await source.claimed.wait()
+            elif not isinstance(source, RemoteQueue) or await self._is_at_home(key, source):
+                return self.known(key)
+            elif self._home(key) == source.home:
+                return None
+
+    async def _is_at_home(self, key: str, queue: RemoteQueue) -> bool:
+        try:
+            await queue.count(is_use=False)
+        except NotFound:
+            return False
+        except Unavailable:
+            if self._home(key) == queue.home:
+                raise
+        return self._home(key) == queue.home
 
     def consumers(self, key: str) -> int:
         """At all nodes."""

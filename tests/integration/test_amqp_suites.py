@@ -22,7 +22,6 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_8
 
 CHECKOUTS = "AMQP_CHECKOUTS"
 PYTHON_PACKAGES = ("pytest", "pytest-timeout", "pytest-rerunfailures", "amqp", "kombu", "twisted", "tornado", "gevent")
-PIKA_NOT_MEANT = ()
 JAVA_CLASSES_LEFT_OUT = (
     "ConnectionOpen", "MicrometerObservationCollectorMetrics",  # know the port by heart
     "ConnectionRecovery", "TopologyRecoveryFiltering", "TopologyRecoveryRetry", "Metrics", "Policies", "UserIDHeader",
@@ -82,8 +81,7 @@ async def test_those_of_pika(cluster: LocalCluster, python: list[str], tmp_path:
     for file in (place / "tests/base/async_test_base.py", *place.glob("tests/acceptance/*.py")):
         file.write_text(file.read_text().replace("5672", port_of(cluster)))
     names = ("blocking_adapter_test", "thread_safe_connection_test", "async_adapter_tests")
-    chosen = " and ".join(f"not {name}" for name in ("tls", *PIKA_NOT_MEANT))
-    said = await run([*python, *(f"tests/acceptance/{name}.py" for name in names), "-k", chosen], place)
+    said = await run([*python, *(f"tests/acceptance/{name}.py" for name in names), "-k", "not tls"], place)
     assert passed(said) >= 300
 
 

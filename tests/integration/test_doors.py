@@ -1,7 +1,7 @@
 """Every port of a closed node, with all that can be asked there, by strangers, a user without rights, and who has them.
 
 Nothing here is listed by hand: ports come from the configuration, methods from the descriptors, routes from the pages,
-and Kafka's requests from their table. A port that is new has to get a walk.
+and the requests of Kafka and AMQP from their tables. A port that is new has to get a walk.
 """
 
 from __future__ import annotations
@@ -23,8 +23,10 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
 from grpc import aio
+from pamqp.commands import Basic
 
 import raftmq
+from raftmq.amqp import methods as amqp
 from raftmq.broker.methods import full_name, services
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.config import load
@@ -40,6 +42,7 @@ from raftmq.observe.pages import Pages
 from raftmq.records.wire import varint
 from raftmq.rpc.interceptor import CallCounts
 from raftmq.tls.authority import Authority
+from tests.amqp.client import Closed, dialled
 from tests.integration.clusters import end, free_ports
 from tests.tls.files import write_client
 
@@ -55,7 +58,7 @@ CONFIG = """
 cluster: doors
 console: true
 limits: {{memory_bytes: 419430400}}
-nodes: [{{id: 1, client_port: {}, peer_port: {}, http_port: {}, kafka_port: {}, data: n1}}]
+nodes: [{{id: 1, client_port: {}, peer_port: {}, http_port: {}, kafka_port: {}, amqp_port: {}, data: n1}}]
 {}
 """
 KINDS = {
@@ -178,11 +181,31 @@ async def _kafka(door: Door, size: int) -> AsyncIterator[Said]:
                 await writer.wait_closed()
 
 
+async def _amqp(door: Door, size: int) -> AsyncIterator[Said]:
+    """Each method that names something, and a message."""
+    named = [name for name, method in amqp.METHODS.items() if ("name", "s") in method.fields and "_ok" not in name]
+    for name in (*named, "basic.publish"):
+        try:
+            async with dialled(door.port, door.context()) as client:
+                await client.open(door.user or "guest", PASSWORD)
+                if name == "basic.publish":
+                    await client.publish(HIDDEN, bytes(size))
+                else:
+                    request = amqp.encode(name, name=HIDDEN, source=HIDDEN, durable=True, type="direct")
+                    client.writer.write(amqp.frame(amqp.METHOD, 1, request))
+                    await client.call(Basic.Qos())
+                yield name, "OK", repr(client.unasked)
+        except Closed as closed:
+            yield name, str(closed.code), ""
+        except (OSError, EOFError) as error:
+            yield name, type(error).__name__, ""
+
+
 def _most_memory_mib(pid: int | None) -> int:
     return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) // 1024
 
 
-WALKS = {"client_port": _grpc, "peer_port": _peers, "http_port": _http, "kafka_port": _kafka}
+WALKS = {"client_port": _grpc, "peer_port": _peers, "http_port": _http, "kafka_port": _kafka, "amqp_port": _amqp}
 FOR_ALL = {"/", "/static/index.html", "/healthz", "/readyz", "/api/session", "/api/logout", "API_VERSIONS"} | {
     key.name for key in SIGNING_IN
 }
@@ -193,7 +216,7 @@ FOR_ALL = {"/", "/static/index.html", "/healthz", "/readyz", "/api/session", "/a
 async def test_whoever_may_not_gets_nothing_at_any_port(tmp_path: Path, kind: str) -> None:
     closed_by, nobodies = KINDS[kind]
     file = tmp_path / "cluster.yml"
-    file.write_text(CONFIG.format(*free_ports(4), closed_by))
+    file.write_text(CONFIG.format(*free_ports(5), closed_by))
     config = load(file)
     assert config.tls is not None
     make(Folder(config, config.tls))

@@ -27,6 +27,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
+from pamqp.commands import Queue
 
 import raftmq
 from raftmq.cli.bench.connecting import dialled
@@ -37,6 +38,7 @@ from raftmq.config import ClusterConfig, dump, load
 from raftmq.errors import PermissionDenied, Unauthenticated
 from raftmq.tls.pem import blocks
 from raftmq.v1 import access_pb2, access_pb2_grpc
+from tests.amqp import client as amqp
 from tests.integration.clusters import configuration, end
 
 pytestmark = pytest.mark.integration
@@ -330,6 +332,51 @@ def test_kafkas_clients_sign_in_with_the_same_password(home: Home, mechanism: st
     stranger = AdminClient(settings | {"sasl.password": "wrong", "error_cb": wrong.append})
     stranger.poll(10)
     assert KafkaError._AUTHENTICATION in {error.code() for error in wrong}
+
+
+async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_the_rules_say(home: Home) -> None:
+    port, certificates = home.config.nodes[0].amqp_port, home.folder / "certs"
+    trusted, certified = (ssl.create_default_context(cafile=certificates / "ca.pem") for _ in range(2))
+    certified.load_cert_chain(home.admin)
+    rules = [
+        raftmq.AccessRule("rabbit", "topic", "mine.*", allow=("create", "read", "write")),
+        raftmq.AccessRule("rabbit", "group", "amqp", allow=("read",)),
+    ]
+    async with AsyncExitStack() as stack:
+        admin = await stack.enter_async_context(raftmq.connect(home.addresses[0], tls=home.admin))
+        await admin.users.add("rabbit", PASSWORD)
+        await admin.access.add_rules(rules)
+        stranger, user, other = [
+            await stack.enter_async_context(amqp.dialled(port, one)) for one in (trusted, trusted, certified)
+        ]
+        assert (await amqp.refusal(stranger.open("guest", "guest"))).code == 403
+        await user.open("rabbit", PASSWORD)
+        await other.open("", "", "EXTERNAL")
+        await other.declare("theirs")
+        await user.declare("mine.work")
+        await user.publish("mine.work", b"allowed", user_id="rabbit")
+        await user.declare(lasts=False, exclusive=True)  # a queue for replies takes no rule
+        for refused in (
+            user.declare("theirs"), user.declare("new", lasts=False), user.publish("theirs", b""), user.get("theirs"),
+            user.publish("mine.work", b"", headers={"CC": ["theirs"]}), user.bind("mine.work", "amq.topic", "#"),
+            user.publish("", b"", exchange="amq.fanout"), user.call(Queue.Purge(queue="mine.work")),
+            user.declare("mine.trick", x_dead_letter_exchange="", x_dead_letter_routing_key="theirs"),
+            user.declare("mine.trick", x_dead_letter_exchange=""),
+        ):  # fmt: skip
+            assert (await amqp.refusal(refused)).code in (403, 404)
+        assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)
+        await user.consume("mine.work")
+        await user.delivery()
+        await admin.access.remove_rules(rules[1:])
+        assert (await amqp.refusal(user.delivery())).code in (403, 404)
+        await admin.users.delete("rabbit")
+        assert "the user was deleted" in (await amqp.refusal(user.delivery())).text
+    lines = map(json.loads, (home.config.nodes[0].data / "audit.jsonl").read_text().splitlines())
+    noted = {(line["method"], line["resources"][0], line["outcome"]) for line in lines if line["caller"] == "rabbit"}
+    assert {
+        ("Admin.CreateTopic", "topic mine.work", "OK"),
+        ("Admin.CreateTopic", "topic new", "PERMISSION_DENIED"),
+    } <= noted
 
 
 async def test_the_console_knows_its_users(home: Home) -> None:

@@ -1,0 +1,228 @@
+"""The port for RabbitMQ's clients on three real nodes: beside raftmq's other clients, and while nodes die."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import urllib.request
+
+import pytest
+from pamqp.commands import Basic, Channel, Exchange, Queue
+
+import raftmq
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.ids import NodeId
+from tests.amqp.client import Closed, connected, dialled, refusal, until
+
+pytestmark = pytest.mark.integration
+
+
+def metric(cluster: LocalCluster, node: int, name: str) -> float:
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://127.0.0.1:{cluster.config.nodes[node - 1].http_port}/metrics", timeout=60) as page:
+        lines = page.read().decode().splitlines()
+    return next(float(line.split()[-1]) for line in lines if line.startswith(f"raftmq_amqp_{name} "))
+
+
+async def leader_of(cluster: LocalCluster, topic: str) -> int:
+    async with raftmq.connect(cluster.bootstrap) as client:
+        return (await client.admin.describe_topic(topic)).partitions[0].leader
+
+
+async def test_a_queue_is_the_same_for_raftmqs_own_clients(cluster: LocalCluster) -> None:
+    async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
+        await rabbit.declare("jobs eu")
+        await rabbit.publish("jobs eu", b"from amqp", headers={"shop": "eu"}, correlation_id="7")
+        topic = await client.admin.describe_topic("jobs_x20_eu")
+        assert json.loads(topic.amqp_settings)["name"] == "jobs eu"
+        async with client.queue(topic.name, "amqp") as worker:
+            async with (message := await anext(aiter(worker))):
+                headers = dict(message.headers)
+            assert (message.value, headers["shop"], headers["raftmq-correlation-id"]) == (b"from amqp", b"eu", b"7")
+        async with client.producer(topic.name) as producer:
+            await producer.send(b"from grpc", key=b"k", headers={"content-type": b"a/b", "shop": b"us"})
+        got = await until(lambda: rabbit.get("jobs eu"))
+        assert (got.body, got.properties.content_type, got.method.routing_key) == (b"from grpc", "a/b", "jobs eu")
+        assert got.properties.headers == {"shop": "us", "raftmq-key": "k"}
+
+
+async def test_any_topic_is_a_queue_and_any_exchange_an_exchange(cluster: LocalCluster) -> None:
+    async with connected(cluster, 2) as rabbit, raftmq.connect(cluster.bootstrap) as client:
+        await client.admin.create_topic("orders", partitions=3)
+        await client.exchanges.declare("shop", "fanout")
+        await client.exchanges.bind("shop", topic="orders")
+        await rabbit.exchange("shop", "fanout")
+        for number in range(6):
+            await rabbit.publish("", b"%d" % number, exchange="shop")
+        assert (await rabbit.declare("orders")).message_count == 6
+        assert await client.queues.list_groups("orders") == (), "to look is not to consume"
+        assert "x-message-ttl" in (await refusal(rabbit.declare("orders", x_message_ttl=5))).text
+        await rabbit.consume("orders")
+        taken = [await rabbit.delivery() for _ in range(6)]
+        assert sorted(one.body for one in taken) == [b"%d" % number for number in range(6)]
+        rabbit.send(Basic.Reject(taken[0].tag, requeue=False))
+        rabbit.send(Basic.Ack(taken[-1].tag, multiple=True))
+        await rabbit.call(Channel.Close(200, "", 0, 0))
+        _, counts = await client.queues.describe_group("orders", "amqp")
+        assert (sum(one.acked for one in counts), sum(one.parked for one in counts)) == (5, 1)
+
+
+async def test_a_dead_letter_waits_until_its_exchange_is_there(cluster: LocalCluster) -> None:
+    async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
+        await rabbit.declare("work", x_dead_letter_exchange="amq.none")
+        await rabbit.publish("work", b"hard")
+        rabbit.send(Basic.Reject((await rabbit.get("work", no_ack=False)).tag, requeue=False))
+        await rabbit.count("work")
+        assert (await client.queues.describe_group("work", "amqp"))[1][0].parked == 1
+        graves = (await rabbit.declare(lasts=False, exclusive=True)).queue
+        await rabbit.bind(graves, "amq.fanout")
+        await client.queues.alter_group("work", "amqp", dead_letter_exchange="amq.fanout")
+        assert (await until(lambda: rabbit.get(graves))).body == b"hard"
+
+
+async def test_replies_find_their_caller_through_any_node(cluster: LocalCluster) -> None:
+    async with connected(cluster, 1) as caller, connected(cluster, 2) as server:
+        await server.declare("rpc", lasts=False, exclusive=True)
+        await server.consume("rpc", no_ack=True)
+        assert (await refusal(caller.publish("rpc", b"?", reply_to="amq.rabbitmq.reply-to"))).code == 406
+        await caller.consume("amq.rabbitmq.reply-to", no_ack=True)
+        own = (await caller.declare(lasts=False, exclusive=True)).queue
+        await caller.consume(own, no_ack=True)
+        for reply_to in ("amq.rabbitmq.reply-to", own):
+            await caller.publish("rpc", b"?", reply_to=reply_to)
+            address = (await server.delivery()).properties.reply_to
+            await server.publish(address, b"!")
+            assert (await caller.delivery()).body == b"!"
+        assert (await refusal(server.consume(own))).code == 405
+        await caller.close()
+        assert (await refusal(server.count(own))).code == 404
+
+
+async def test_what_deletes_itself_does_so_when_its_last_user_at_any_node_has_gone(cluster: LocalCluster) -> None:
+    async with connected(cluster, 1) as maker, connected(cluster, 2) as user:
+        await maker.exchange("events", "fanout", auto_delete=True)
+        await maker.declare("listener", auto_delete=True)
+        await maker.bind("listener", "events")
+        tags = [await client.consume("listener") for client in (maker, user)]
+        await maker.call(Basic.Cancel(tags[0]))
+        assert await maker.count("listener") == 0
+        await user.call(Basic.Cancel(tags[1]))
+        assert (await refusal(maker.count("listener"))).code == 404
+
+        async def is_gone() -> bool:
+            try:
+                await user.call(Exchange.Declare(exchange="events", passive=True))
+            except Closed:
+                return True
+            return False
+
+        await until(is_gone)
+
+
+async def test_thousands_of_queues_come_and_go_without_a_trace(cluster: LocalCluster) -> None:
+    before = [metric(cluster, 1, name) for name in ("temporary_queues", "temporary_queue_bytes")]
+    async with connected(cluster, 1) as owner, connected(cluster, 2) as other:
+        for _ in range(2_000):
+            owner.send(Queue.Declare(exclusive=True))
+        names = [(await owner.expect(Queue.DeclareOk)).queue for _ in range(2_000)]
+        for name in names:
+            other.begin_publish(name, b"reply")
+        await other.until_confirmed()
+        assert [await owner.count(name) for name in names[::100]] == [1] * 20
+        assert metric(cluster, 1, "temporary_queues") == before[0] + 2_000
+    assert [metric(cluster, 1, name) for name in ("temporary_queues", "temporary_queue_bytes")] == before
+
+
+async def test_a_delayed_message_waits(cluster: LocalCluster) -> None:
+    async with connected(cluster) as rabbit:
+        await rabbit.exchange("later", "x-delayed-message", arguments={"x-delayed-type": "fanout"})
+        for queue in ((await rabbit.declare(lasts=False, exclusive=True)).queue, (await rabbit.declare("lasts")).queue):
+            await rabbit.bind(queue, "later")
+            await rabbit.publish("", b"in an hour", exchange="later", headers={"x-delay": 3_600_000})
+            await rabbit.publish("", b"soon", exchange="later", headers={"x-delay": 20})
+            assert (await until(lambda queue=queue: rabbit.get(queue))).body == b"soon"
+            assert await rabbit.get(queue) is None
+
+
+async def test_a_message_that_cannot_be_stored_is_not_lost_in_silence(cluster: LocalCluster) -> None:
+    async with connected(cluster, confirms=False) as rabbit, raftmq.connect(cluster.bootstrap) as client:
+        await client.admin.create_topic("small", partitions=1, max_batch_bytes=2_048)
+        rabbit.begin_publish("small", bytes(5_000))
+        refused = await refusal(rabbit.delivery())
+        assert (refused.code, "larger than what queue 'small' takes" in refused.text) == (406, True)
+        rabbit.begin_publish("k", b"", exchange="missing")
+        assert (await refusal(rabbit.delivery())).code == 404
+
+
+async def test_a_program_that_ends_without_a_word_has_published_all(cluster: LocalCluster) -> None:
+    async with connected(cluster, confirms=False) as hasty, connected(cluster, 2) as reader:
+        hasty.send(Queue.Declare(queue="hasty", durable=True, nowait=True))
+        for number in range(100):
+            hasty.begin_publish("hasty", b"%d" % number)
+        hasty.writer.close()
+        await reader.declare("hasty")
+        await reader.consume("hasty", no_ack=True)
+        assert [int((await reader.delivery()).body) for _ in range(100)] == list(range(100))
+
+
+async def test_a_quota_slows_a_publisher_down(cluster: LocalCluster) -> None:
+    async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
+        queue = (await rabbit.declare(lasts=False, exclusive=True)).queue
+        await client.admin.set_quota("", produce_bytes_per_s=3_000)
+        await rabbit.exchange("known-everywhere-behind-the-quota")
+        for _ in range(2):
+            rabbit.begin_publish(queue, bytes(1_000_000))
+        await rabbit.expect(Basic.Ack)
+        assert rabbit.confirmed == 1, "the second waits for a quarter of an hour"
+        await client.admin.delete_quota("")
+        await rabbit.until_confirmed()
+
+
+async def test_other_virtual_hosts_are_refused_clearly(cluster: LocalCluster) -> None:
+    async with dialled(cluster.config.nodes[0].amqp_port) as client:
+        refused = await refusal(client.open("guest", "guest", vhost="shop"))
+        assert (refused.code, "the virtual host '/' alone" in refused.text) == (530, True)
+
+
+async def test_a_killed_leader_costs_no_message_and_doubles_none(cluster: LocalCluster) -> None:
+    async with connected(cluster) as maker:
+        await maker.declare("payments")
+    leader = await leader_of(cluster, "payments")
+    here, there = (node for node in (1, 2, 3) if node != leader)
+    async with connected(cluster, here) as publisher, connected(cluster, there) as consumer:
+        async with connected(cluster, leader) as doomed:
+            await doomed.declare("its-own", lasts=False, exclusive=True)
+            await doomed.bind("its-own", "amq.fanout")
+            for number in range(3_000):
+                publisher.begin_publish("payments", b"%d" % number)
+                if number == 1_500:
+                    await publisher.expect(Basic.Ack)
+                    await cluster.kill(NodeId(leader))
+        await publisher.declare("its-own", lasts=False, exclusive=True)  # as its client would, at another node
+        await publisher.until_confirmed()
+        assert publisher.refused == []
+        await consumer.consume("payments", prefetch=500)
+        for number in range(3_000):
+            message = await consumer.delivery()
+            assert int(message.body) == number
+            consumer.send(Basic.Ack(message.tag))
+        assert (await consumer.count("payments"), len(consumer.unasked)) == (0, 0)
+        await publisher.bind("its-own", "amq.fanout")
+        await cluster.start(NodeId(leader))
+        await cluster.wait_ready()
+        async with connected(cluster, leader) as returned:
+            await returned.publish("", b"it knows the others' queues", exchange="amq.fanout")
+        assert await publisher.count("its-own") == 1
+
+
+async def test_a_node_that_stops_hands_its_consumers_messages_back(cluster: LocalCluster) -> None:
+    async with connected(cluster, 1) as staying, connected(cluster, 2) as leaving:
+        await staying.declare("work")
+        await staying.publish("work", b"begun")
+        await leaving.consume("work")
+        await leaving.delivery()
+        stopping = asyncio.ensure_future(cluster.stop(NodeId(2)))
+        assert (await refusal(leaving.delivery())).code == 320
+        await stopping
+        got = await staying.get("work")
+        assert (got.body, got.method.redelivered) == (b"begun", True)

@@ -1,0 +1,236 @@
+"""Queues of RabbitMQ's clients on three real nodes. Each test runs for each place that a queue can be in: a topic, the
+memory of the client's node, and that of another."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from pamqp.commands import Basic, Channel, Exchange, Queue, Tx
+
+from raftmq.cli.supervisor import LocalCluster
+from tests.amqp.client import Client, connected, refusal, until
+
+pytestmark = pytest.mark.integration
+
+
+@dataclass
+class Place:
+    """`client` uses queues that `maker` declares."""
+
+    cluster: LocalCluster
+    client: Client
+    maker: Client
+    lasts: bool
+    made: list[str]
+
+    async def queue(self, **more: Any) -> str:
+        self.made.append(name := f"q-{secrets.token_hex(4)}")
+        await self.maker.declare(name, lasts=self.lasts, **more)
+        return name
+
+    async def with_graves(self, **more: Any) -> tuple[str, str]:
+        """A queue, and the one that gets its dead letters."""
+        graves = await self.queue()
+        return await self.queue(x_dead_letter_exchange="", x_dead_letter_routing_key=graves, **more), graves
+
+
+@pytest.fixture(params=["topic", "memory", "memory elsewhere"])
+async def place(request: pytest.FixtureRequest, cluster: LocalCluster) -> AsyncIterator[Place]:
+    async with connected(cluster, 1) as client, connected(cluster, 1 if request.param == "memory" else 2) as maker:
+        yield (found := Place(cluster, client, maker, request.param == "topic", []))
+        for name in () if found.lasts else found.made:
+            await maker.call(Queue.Delete(queue=name))
+
+
+async def test_messages_come_in_order_and_those_put_back_come_first(place: Place) -> None:
+    client, queue = place.client, await place.queue()
+    for number in range(6):
+        client.begin_publish(queue, b"%d" % number)
+    assert await client.count(queue) == 6, "also before they are confirmed"
+    tag = await client.consume(queue, prefetch=3)
+    first = [await client.delivery() for _ in range(3)]
+    assert [(one.body, one.method.redelivered) for one in first] == [(b"0", False), (b"1", False), (b"2", False)]
+    assert (await client.count(queue), len(client.unasked)) == (3, 0), "no more than it has asked for"
+    client.send(Basic.Nack(first[1].tag, requeue=True))
+    again = await client.delivery()
+    assert (again.body, again.method.redelivered) == (b"1", True)
+    await client.call(Basic.Cancel(tag))
+    client.send(Basic.Ack(first[2].tag, multiple=True))
+    await client.call(Channel.Close(200, "", 0, 0))
+    await client.open_channel()
+    got = await client.get(queue)
+    assert (got.body, got.method.redelivered, got.method.message_count) == (b"1", True, 3)
+    assert await client.drain(queue) == [b"3", b"4", b"5"]
+
+
+async def test_properties_and_a_large_body_come_byte_for_byte(place: Place) -> None:
+    client, queue, content = place.client, await place.queue(), secrets.token_bytes(3_000_000)
+    properties = {"headers": {"n": 7, "deep": {"list": [1.5, None]}}, "content_type": "a/b", "message_id": "m"}
+    await client.publish(queue, content, b"", **properties)
+    for expected in (content, b""):
+        got = await client.get(queue)
+        assert (got.written, got.body) == (Basic.Properties(**properties).marshal(), expected)
+
+
+async def test_the_messages_of_a_lost_connection_go_to_the_next_consumer(place: Place) -> None:
+    client, queue = place.client, await place.queue()
+    await client.publish(queue, b"a", b"b")
+    async with connected(place.cluster, 3) as dying:
+        await dying.consume(queue)
+        for _ in range(2):
+            await dying.delivery()
+        await client.consume(queue)
+        assert (await client.call(Queue.Declare(queue=queue, passive=True))).consumer_count == 2
+        dying.writer.transport.abort()
+    again = [await client.delivery() for _ in range(2)]
+    assert [(one.body, one.method.redelivered) for one in again] == [(b"a", True), (b"b", True)]
+
+
+async def test_a_new_message_of_a_higher_priority_goes_first(place: Place) -> None:
+    client, queue = place.client, await place.queue(x_max_priority=5)
+    for priority in (0, 1, 3):
+        await client.publish(queue, b"%d" % priority, priority=priority)
+    assert (await client.get(queue)).body == b"3"
+    for priority in (5, 9):
+        await client.publish(queue, b"%d" % priority, priority=priority)
+    assert await client.drain(queue) == [b"5", b"9", b"1", b"0"]
+
+
+@pytest.mark.parametrize("reason", ["rejected", "expired", "maxlen", "delivery_limit"])
+async def test_a_dead_letter_says_why_it_is_one(place: Place, reason: str) -> None:
+    limits = {"expired": {"x_message_ttl": 1}, "maxlen": {"x_max_length": 1}, "delivery_limit": {"x_delivery_limit": 1}}
+    client, (queue, graves) = place.client, await place.with_graves(**limits.get(reason, {}))
+    await client.consume(graves)
+    await client.publish(queue, b"dead", *[b"lives"] * (reason == "maxlen"), headers={"mine": 1})
+    for _ in range({"rejected": 1, "delivery_limit": 2}.get(reason, 0)):
+        client.send(Basic.Reject((await client.get(queue, no_ack=False)).tag, requeue=reason != "rejected"))
+    letter = await client.delivery()
+    (death,) = letter.properties.headers["x-death"]
+    assert (letter.body, letter.properties.headers["mine"], letter.method.routing_key) == (b"dead", 1, graves)
+    assert (death["reason"], death["queue"], death["count"], death["routing-keys"]) == (reason, queue, 1, [queue])
+    assert await client.drain(queue) == [b"lives"] * (reason == "maxlen")
+
+
+async def test_a_rejected_message_comes_again_after_its_wait_in_another_queue(place: Place) -> None:
+    client, work = place.client, f"work-{secrets.token_hex(4)}"
+    wait = await place.queue(x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=work)
+    place.made.append(work)
+    await place.maker.declare(work, lasts=place.lasts, x_dead_letter_exchange="", x_dead_letter_routing_key=wait)
+    await client.publish(work, b"hard")
+    await client.consume(work)
+    for _ in range(2):
+        client.send(Basic.Reject((await client.delivery()).tag, requeue=False))
+    deaths = (await client.delivery()).properties.headers["x-death"]
+    assert [(one["queue"], one["count"]) for one in deaths] == [(wait, 2), (work, 2)]
+
+
+async def test_a_full_queue_refuses_exactly_what_is_too_much(place: Place) -> None:
+    client, queue = place.client, await place.queue(x_max_length=5, x_overflow="reject-publish")
+    await client.publish(queue, b"0", b"1")
+    await client.publish(queue, *(b"%d" % number for number in range(2, 9)))
+    assert client.refused == [6, 7, 8, 9]
+    assert await client.drain(queue) == [b"0", b"1", b"2", b"3", b"4"]
+
+
+async def test_one_consumer_is_active_at_a_time_at_whatever_node(place: Place) -> None:
+    client, queue = place.client, await place.queue(x_single_active_consumer=True)
+    tag = await client.consume(queue, no_ack=True)
+    await client.publish(queue, b"first")
+    assert (await client.delivery()).body == b"first"
+    async with connected(place.cluster, 3) as second:
+        await second.consume(queue, no_ack=True)
+        for number in range(5):
+            await second.publish(queue, b"%d" % number)
+            assert (await client.delivery()).body == b"%d" % number
+        await client.call(Basic.Cancel(tag))
+        await client.publish(queue, b"next")
+        assert (await second.delivery()).body == b"next"
+
+
+async def test_an_exclusive_consumer_keeps_out_those_of_all_nodes(place: Place) -> None:
+    client, queue = place.client, await place.queue()
+    tag = await client.consume(queue, exclusive=True)
+    async with connected(place.cluster, 3) as other:
+        assert (await refusal(other.consume(queue))).code == 403
+        assert "in use" in (await refusal(other.call(Queue.Delete(queue=queue, if_unused=True)))).text
+        await client.call(Basic.Cancel(tag))
+        await other.consume(queue)
+        assert (await refusal(client.consume(queue, exclusive=True))).code == 403
+
+
+async def test_consumers_hear_that_their_queue_was_purged_of_nothing_of_theirs_and_deleted(place: Place) -> None:
+    client, queue = place.client, await place.queue()
+    await client.publish(queue, b"a", b"b", b"c")
+    tag = await client.consume(queue, prefetch=1)
+    await client.delivery()
+    async with connected(place.cluster, 3) as other:
+        assert (await other.call(Queue.Purge(queue=queue))).message_count == 2
+        await other.call(Queue.Delete(queue=queue))
+    assert (await client.expect(Basic.Cancel)).consumer_tag == tag
+    assert (await refusal(client.count(queue))).code == 404
+
+
+async def test_a_queue_that_nobody_uses_ends(place: Place) -> None:
+    client, queue = place.client, await place.queue(x_expires=1_000)
+
+    async def is_gone() -> bool:
+        await client.publish(queue, b"is no use", mandatory=True)
+        return bool(client.unasked)
+
+    await until(is_gone)
+    assert (await client.expect(Basic.Return)).method.reply_code == 312
+
+
+async def test_every_kind_of_exchange_leads_to_it(place: Place) -> None:
+    client, queue, rest = place.client, await place.queue(), await place.queue()
+    await client.exchange("shop", "topic", arguments={"alternate-exchange": "later"})
+    for name, kind in (("later", "fanout"), ("by-headers", "headers")):
+        await client.exchange(name, kind)
+    await client.call(Exchange.Bind(destination="by-headers", source="shop", routing_key="h.#"))
+    await client.bind(queue, "by-headers", arguments={"x-match": "all", "n": 1, "any": None})
+    await client.bind(queue, "shop", "orders.*")
+    await client.bind(queue, "amq.direct", "k")
+    for key in ("one", "two"):
+        await client.bind(rest, "later", key)
+    await client.call(Queue.Unbind(queue=rest, exchange="later", routing_key="one"))
+    await client.call(Queue.Unbind(queue=rest, exchange="later"))
+    async with connected(place.cluster, 3) as other:
+        await other.publish("orders.new", b"word", exchange="shop")
+        await other.publish("h", b"number", exchange="shop", headers={"n": 1, "any": "x"})
+        await other.publish("h", b"text", exchange="shop", headers={"n": "1", "any": "x"})
+        await other.publish("other", b"alternate", exchange="shop")
+        await other.publish("none", b"copy", exchange="amq.direct", headers={"BCC": ["k"]})
+    assert (await client.drain(queue), await client.drain(rest)) == ([b"word", b"number", b"copy"], [b"alternate"])
+    await client.call(Exchange.Delete(exchange="shop"))
+    await client.exchange("shop", "topic")
+    await client.publish("orders.new", b"its bindings have gone with it", exchange="shop")
+    assert await client.count(queue) == 0
+
+
+async def test_a_transaction_holds_back_what_it_publishes_and_acknowledges(place: Place) -> None:
+    queue = await place.queue()
+    await place.client.publish(queue, b"order")
+    async with connected(place.cluster, confirms=False) as client:
+        await client.call(Tx.Select())
+        order = await client.get(queue, no_ack=False)
+        for end, content in ((Tx.Rollback(), b"undone"), (Tx.Commit(), b"bill")):
+            client.send(Basic.Ack(order.tag))
+            client.begin_publish(queue, content)
+            assert await client.count(queue) == 0
+            await client.call(end)
+    assert await place.client.drain(queue) == [b"bill"]
+
+
+async def test_nodes_that_declare_one_name_at_once_get_one_queue(place: Place) -> None:
+    async with connected(place.cluster, 3) as third:
+        clients = (place.client, place.maker, third)
+        for round_ in range(2 if place.lasts else 10):
+            place.made.append(name := f"race-{round_}")
+            await asyncio.gather(*(client.declare(name, lasts=place.lasts) for client in clients))
+            await asyncio.gather(*(client.publish(name, b"x") for client in clients))
+            assert [await client.count(name) for client in clients] == [3, 3, 3]
