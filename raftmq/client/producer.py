@@ -16,7 +16,7 @@ from raftmq.client.sender import Identities, PartitionSender, ProducerIdManager
 from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt, TopicDescription
 from raftmq.errors import InvalidArgument, KeyRequired, MessageTooLarge, Overloaded, UnknownPartition
 from raftmq.records.batch import partition_for_key
-from raftmq.records.wire import encode_record, encoded_size
+from raftmq.records.wire import encode_headers, encode_with_headers, encoded_size
 from raftmq.v1 import broker_pb2
 
 
@@ -334,16 +334,17 @@ class Producer:
         priority: int,
         deliver_after_ms: int,
     ) -> tuple[bytes, int, int]:
-        """The encoded record, what it counts for, and its timestamp. Most records have a key and a value alone, and are
-        encoded without an object of their own. Raises MessageTooLarge and InvalidArgument."""
+        """The encoded record, what it counts for, and its timestamp. Most records have a key, a value and headers
+        alone, and are encoded without an object of their own. Raises MessageTooLarge and InvalidArgument."""
         timestamp = 0
         if (
             type(value) is bytes
             and (key is None or type(key) is bytes)
-            and not (headers or timestamp_ms)
+            and not timestamp_ms
             and 0 == deliver_at_ms == deliver_after_ms == expires_at_ms == priority
+            and (encoded := encode_headers(headers) if headers else b"") is not None
         ):
-            data = encode_record(key, value)
+            data = encode_with_headers(key, value, encoded)
             size = len(data) + RECORD_BYTES
         else:
             schedule = (deliver_at_ms, expires_at_ms, priority, deliver_after_ms)

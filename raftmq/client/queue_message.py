@@ -74,7 +74,9 @@ class QueueMessage:
         """Identifies the lease: other processes may pass it to `Queues.settle` until the lease runs out."""
         self.key: bytes | None = record.key if record.HasField("key") else None
         self.value: bytes | None = record.value if record.HasField("value") else None
-        self.headers = tuple((header.name, header.value) for header in record.headers)
+        self.headers = (
+            tuple([(header.name, header.value) for header in headers[:]]) if (headers := record.headers) else ()
+        )
         self.timestamp_ms = record.timestamp_ms or None
         """The producer's time in milliseconds since the Unix epoch; None: the producer set none."""
         self.append_time_ms = wire.append_time_ms

@@ -1,20 +1,20 @@
 """Encodes records, with the broker's checks: an error names the field, and nothing was sent.
 
 A producer's records are checked and encoded each by itself: an invalid record must fail alone, not with its batch. One
-that has only a key and a value needs no other check than that of its types: it is the common one, and the fast one.
+that has only a key, a value and headers is written without a message of protobuf: it is the common one.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import lru_cache
+from typing import cast
 
 from raftmq.client.accumulator import EncodedRecords
 from raftmq.client.router import ClusterClock
-from raftmq.client.types import Acks, NewRecord
+from raftmq.client.types import Acks, Headers, NewRecord
 from raftmq.errors import InvalidArgument
 from raftmq.records.batch import PRIORITY_MAX, TIMESTAMP_MAX_MS, check_records, check_schedule, plain_records
-from raftmq.records.wire import encode_record, encode_records, encode_with_headers
+from raftmq.records.wire import encode_headers, encode_record, encode_records, encode_with_headers
 from raftmq.v1 import types_pb2
 
 DELAY_MAX_MS = 100 * 366 * 24 * 3_600_000
@@ -45,7 +45,7 @@ def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
         if record[4:] != (0, 0, 0, 0):
             data = plain_records([to_record(record, clock)]).payload
         elif record.headers:
-            headers = _encode_headers(tuple(map(tuple, record.headers)))
+            headers = encode_headers(record.headers) or _encode_unusual(record.headers)
             data = encode_with_headers(record.key, record.value, headers, stamp)
         else:
             data = encode_record(record.key, record.value, stamp)
@@ -55,26 +55,30 @@ def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
     return EncodedRecords(data, len(data) + RECORD_BYTES, 1, stamp, stamp, record.priority)
 
 
-@lru_cache(maxsize=1)
-def _encode_headers(headers: tuple[tuple[str, bytes], ...]) -> bytes:
-    """For ``encode_with_headers``. Many a program gives the same headers to one record after the other, and so do
-    traces. Raises InvalidArgument."""
+def _encode_unusual(headers: Headers) -> bytes:
+    """What ``encode_headers`` leaves to protobuf and the broker's checks. Raises InvalidArgument."""
     message = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
     check_records([message])
     return message.SerializeToString()
 
 
 def encode_batch(records: Sequence[NewRecord]) -> EncodedRecords | None:
-    """The records of a batch, if each has nothing but a value, or each a key and a value; else None. Field by field:
-    Python's own functions go over all records at once, several times as fast as a loop."""
+    """The records of a batch, if each has a value, all or none a key, and besides only headers; else None. Field by
+    field: Python's own functions go over all records at once, several times as fast as a loop."""
     if set(map(type, records)) != {NewRecord}:
         return None
     values, keys, headers, timestamps_ms, *numbers = zip(*records, strict=True)
     count, are_keys = len(values), set(map(type, keys))
-    is_plain = not (any(headers) or any(timestamps_ms)) and all(column.count(0) == count for column in numbers)
+    is_plain = not any(timestamps_ms) and all(column.count(0) == count for column in numbers)
     if not is_plain or set(map(type, values)) != {bytes} or are_keys not in ({bytes}, {type(None)}):
         return None
-    data = encode_records(keys, values)
+    if any(headers):
+        encoded = list(map(encode_headers, headers))
+        if None in encoded:
+            return None
+        data = b"".join(map(encode_with_headers, keys, values, cast("list[bytes]", encoded)))
+    else:
+        data = encode_records(keys, values)
     return EncodedRecords(data, len(data) + count * RECORD_BYTES, count)
 
 

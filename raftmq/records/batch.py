@@ -15,6 +15,7 @@ from __future__ import annotations
 import binascii
 from collections.abc import Sequence
 from dataclasses import replace
+from operator import attrgetter
 from typing import Protocol
 
 from google.protobuf.message import DecodeError
@@ -22,10 +23,14 @@ from google.protobuf.message import DecodeError
 from raftmq.errors import CorruptBatch, InvalidArgument, MessageTooLarge
 from raftmq.frozen import frozen
 from raftmq.ids import PartitionId, ProducerId
+from raftmq.internal.v1 import columns_pb2
 from raftmq.records import kafka
 from raftmq.records.compression import RAW_SIZE_MAX as RAW_SIZE_MAX
 from raftmq.records.compression import check_frame, compress, inflate
 from raftmq.records.entry import crc32c
+from raftmq.records.wire import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
+from raftmq.records.wire import HEADER_VALUE_BYTES_MAX as HEADER_VALUE_BYTES_MAX
+from raftmq.records.wire import RECORD_HEADERS_MAX as RECORD_HEADERS_MAX
 from raftmq.records.wire import check_element_count
 from raftmq.v1 import types_pb2
 
@@ -66,11 +71,10 @@ TIMESTAMP_MAX_MS = 253_402_300_799_999
 SECONDS_FROM, SECONDS_UNTIL = 1_000_000_000, 100_000_000_000
 """Between these a time is one of 1970 to 1973 in milliseconds, and since 2001 in seconds: those are what was given."""
 
-RECORD_HEADERS_MAX = 256
-"""Most headers on a record."""
-HEADER_NAME_BYTES_MAX = 256
-HEADER_VALUE_BYTES_MAX = 64 * 1024
 PRIORITY_MAX = 9
+FEW = 4
+"""Fewer records are checked sooner one by one than field by field."""
+_HEADERS_OF = attrgetter("headers")
 
 
 @frozen
@@ -121,8 +125,7 @@ def make_batch(
     """
     if not 1 <= len(records) <= COUNT_MAX:
         raise InvalidArgument(f"a batch has 1 to {COUNT_MAX} records, not {len(records)}", field=field)
-    check_records(records, field)
-    raw = types_pb2.RecordSet(records=records).SerializeToString()
+    raw, priority = _checked(records, field)
     header = types_pb2.BatchHeader(
         count=len(records),
         producer_id=producer_id,
@@ -131,7 +134,7 @@ def make_batch(
         first_timestamp_ms=records[0].timestamp_ms,
         last_timestamp_ms=records[-1].timestamp_ms,
         message_id=message_id,
-        priority=max(record.priority for record in records),
+        priority=priority,
     )
     return seal_batch(header, raw, codec)
 
@@ -289,8 +292,43 @@ def check_message_id(message_id: str, field: str) -> None:
 
 def check_records(records: Sequence[types_pb2.Record], field: str = "records") -> None:
     """Raises InvalidArgument naming the record under `field` (``records[3].priority``) where one breaks a limit."""
-    for position, record in enumerate(records):
-        _check_record(record, field, position)
+    _checked(records, field)
+
+
+def _checked(records: Sequence[types_pb2.Record], field: str) -> tuple[bytes, int]:
+    """`records` as a serialised ``RecordSet``, and their highest priority. Raises as ``check_records``."""
+    listed, priority = records[:], 0
+    raw = types_pb2.RecordSet(records=listed).SerializeToString()
+    if len(listed) < FEW or not _are_ordinary(listed, raw):
+        for position, record in enumerate(listed):
+            _check_record(record, field, position)
+            priority = max(priority, record.priority)
+    return raw, priority
+
+
+def _are_ordinary(records: Sequence[types_pb2.Record], raw: bytes) -> bool:
+    """Whether `records`, serialised as `raw`, have none of the fields for queues, and are within all limits. Found out
+    field by field, as in ``records.columns``: with no call from Python for a header, and one at most for a record."""
+    try:
+        joined = columns_pb2.RecordColumns.FromString(raw).records
+    except DecodeError:
+        return False  # a field of a later version, under a number that this one knows
+    if joined.offset_delta or joined.deliver_at_ms or joined.expires_at_ms or joined.priority:
+        return False
+    if (times := joined.timestamp_ms[:]) and (min(times) < 0 or max(times) > TIMESTAMP_MAX_MS):
+        return False
+    if not joined.HasField("headers"):
+        return True
+    counts, names = list(map(len, map(_HEADERS_OF, records))), joined.headers.name[:]
+    return (
+        max(counts) <= RECORD_HEADERS_MAX
+        and sum(counts) == len(names)
+        and max(len(name.encode()) for name in set(names)) <= HEADER_NAME_BYTES_MAX
+        and (
+            len(raw) <= HEADER_VALUE_BYTES_MAX
+            or max(map(len, joined.headers.value[:]), default=0) <= HEADER_VALUE_BYTES_MAX
+        )
+    )
 
 
 def _check_record(record: types_pb2.Record, field: str, position: int) -> None:
@@ -302,8 +340,9 @@ def _check_record(record: types_pb2.Record, field: str, position: int) -> None:
         and not 0 < record.expires_at_ms <= record.deliver_at_ms
         and record.priority <= PRIORITY_MAX
         and not record.HasField("offset_delta")
-        and not record.headers
     ):
+        if headers := record.headers:
+            _check_record_headers(headers[:], field, position)
         return
     path = f"{field}[{position}]"
     for name in ("timestamp_ms", "deliver_at_ms", "expires_at_ms"):
@@ -312,7 +351,7 @@ def _check_record(record: types_pb2.Record, field: str, position: int) -> None:
     _in_range(record.priority, 0, PRIORITY_MAX, f"{path}.priority")
     if record.HasField("offset_delta"):
         raise InvalidArgument("offsets are given by the log", field=f"{path}.offset_delta")
-    _check_record_headers(record, f"{path}.headers")
+    _check_record_headers(record.headers, field, position)
 
 
 def check_schedule(deliver_at_ms: int, expires_at_ms: int, path: str = "") -> None:
@@ -327,20 +366,22 @@ def check_schedule(deliver_at_ms: int, expires_at_ms: int, path: str = "") -> No
         )
 
 
-def _check_record_headers(record: types_pb2.Record, field: str) -> None:
-    if len(record.headers) > RECORD_HEADERS_MAX:
-        raise InvalidArgument(f"{len(record.headers)} headers, at most {RECORD_HEADERS_MAX}", field=field)
-    for position, header in enumerate(record.headers):
+def _check_record_headers(headers: Sequence[types_pb2.Header], field: str, record: int) -> None:
+    """Of the record at this position under `field`."""
+    if len(headers) > RECORD_HEADERS_MAX:
+        text = f"{len(headers)} headers, at most {RECORD_HEADERS_MAX}"
+        raise InvalidArgument(text, field=f"{field}[{record}].headers")
+    for position, header in enumerate(headers):
         name_bytes = len(header.name.encode())
         if not 1 <= name_bytes <= HEADER_NAME_BYTES_MAX:
             raise InvalidArgument(
                 f"a header's name has 1 to {HEADER_NAME_BYTES_MAX} bytes, not {name_bytes}",
-                field=f"{field}[{position}].name",
+                field=f"{field}[{record}].headers[{position}].name",
             )
         if len(header.value) > HEADER_VALUE_BYTES_MAX:
             raise InvalidArgument(
                 f"a header's value has at most {HEADER_VALUE_BYTES_MAX} bytes, not {len(header.value)}",
-                field=f"{field}[{position}].value",
+                field=f"{field}[{record}].headers[{position}].value",
             )
 
 
@@ -490,9 +531,7 @@ class PlainRecords:
 def plain_records(records: Sequence[types_pb2.Record], field: str = "records") -> PlainRecords:
     """`records` (1 to COUNT_MAX), checked. Raises InvalidArgument naming the record where one breaks a limit."""
     assert 1 <= len(records) <= COUNT_MAX
-    check_records(records, field)
-    payload = types_pb2.RecordSet(records=records).SerializeToString()
-    priority = max(record.priority for record in records)
+    payload, priority = _checked(records, field)
     return PlainRecords(payload, len(records), records[0].timestamp_ms, records[-1].timestamp_ms, priority)
 
 

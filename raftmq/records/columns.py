@@ -11,7 +11,8 @@ have it, the records are asked.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from itertools import repeat
+from itertools import islice, repeat
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from raftmq.errors import KeyRequired
@@ -52,9 +53,18 @@ def decode_columns(header: types_pb2.BatchHeader, payload: bytes) -> Columns:
         offset_deltas=deltas,
         keys=column(joined.key, lambda record: record.key if record.HasField("key") else None),
         values=column(joined.value, lambda record: record.value if record.HasField("value") else None),
-        headers=[tuple((h.name, h.value) for h in r.headers) for r in records] if joined.headers else repeat(()),
+        headers=_headers(joined.headers, records) if joined.HasField("headers") else repeat(()),
         timestamps_ms=column(joined.timestamp_ms, lambda record: record.timestamp_ms or None),
     )
+
+
+def _headers(joined: columns_pb2.HeaderColumns, records: Sequence[types_pb2.Record]) -> list[tuple[Header, ...]]:
+    """The headers of each record. Records are asked only how many they have, unless a name or a value is empty."""
+    counts = list(map(len, map(attrgetter("headers"), records[:])))
+    if not len(joined.name) == len(joined.value) == sum(counts):
+        return [tuple([(header.name, header.value) for header in record.headers[:]]) for record in records]
+    pairs = zip(joined.name[:], joined.value[:], strict=True)
+    return list(map(tuple, map(islice, repeat(pairs), counts)))
 
 
 def first_without_key(header: types_pb2.BatchHeader, payload: bytes) -> int | None:

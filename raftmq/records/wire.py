@@ -57,8 +57,13 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 # -- writing a record ------------------------------------------------------------------------------------------------
 
-_RECORDS, _KEY, _VALUE, _TIMESTAMP = b"\x0a", b"\x0a", b"\x12", b"\x20"
-"""Tags of ``RecordSet.records`` and of the fields of ``Record``: number and wire type, as in the proto file."""
+_RECORDS, _KEY, _VALUE, _HEADERS, _TIMESTAMP = b"\x0a", b"\x0a", b"\x12", b"\x1a", b"\x20"
+"""Tags of ``RecordSet.records`` and of the fields of ``Record``: number and wire type, as in the proto file. Name and
+value of a ``Header`` have those of key and value."""
+RECORD_HEADERS_MAX = 256
+"""Most headers on a record."""
+HEADER_NAME_BYTES_MAX = 256
+HEADER_VALUE_BYTES_MAX = 64 * 1024
 
 
 def encode_record(key: bytes | None, value: bytes | None, timestamp_ms: int = 0) -> bytes:
@@ -73,13 +78,40 @@ def encode_record(key: bytes | None, value: bytes | None, timestamp_ms: int = 0)
 
 def encode_with_headers(key: bytes | None, value: bytes | None, headers: bytes, timestamp_ms: int = 0) -> bytes:
     """As ``encode_record``. `headers`: a serialised ``Record`` that has only them."""
-    body = b"" if key is None else _KEY + varint(len(key)) + key
-    if value is not None:
-        body += _VALUE + varint(len(value)) + value
-    body += headers
-    if timestamp_ms:
-        body += _TIMESTAMP + varint(timestamp_ms)
-    return _RECORDS + varint(len(body)) + body
+    rest = headers + _TIMESTAMP + varint(timestamp_ms) if timestamp_ms else headers
+    if value is None:
+        body = rest if key is None else _KEY + varint(len(key)) + key + rest
+        return _RECORDS + varint(len(body)) + body
+    if key is None:
+        return b"".join((_before_value(len(value), len(rest)), value, rest))
+    before_key, before_value = _around_key(len(key), len(value), len(rest))
+    return b"".join((before_key, key, before_value, value, rest))
+
+
+def encode_headers(headers: Sequence[tuple[str, bytes]]) -> bytes | None:
+    """For ``encode_with_headers``. None: they are beyond a limit, or anything but a list or tuple of pairs of a text
+    and bytes; whoever asks finds out what is wrong."""
+    if type(headers) not in (tuple, list) or len(headers) > RECORD_HEADERS_MAX:
+        return None
+    parts: list[bytes] = []
+    try:
+        for name, value in headers:
+            if type(value) is not bytes:
+                return None
+            parts += _before_header_value(name, len(value)), value
+    except (AttributeError, TypeError, ValueError):
+        return None
+    return b"".join(parts)
+
+
+@lru_cache(maxsize=4096)
+def _before_header_value(name: str, size: int) -> bytes:
+    """Everything of a header but its value. Programs use few names, and values have few sizes. Raises ValueError."""
+    text = name.encode()
+    if not 1 <= len(text) <= HEADER_NAME_BYTES_MAX or size > HEADER_VALUE_BYTES_MAX:
+        raise ValueError("beyond a limit")
+    inner = _KEY + varint(len(text)) + text + (_VALUE + varint(size) if size else b"")
+    return _HEADERS + varint(len(inner) + size) + inner
 
 
 def encode_records(keys: Sequence[bytes | None], values: Sequence[bytes]) -> bytes:
@@ -101,17 +133,17 @@ def encoded_size(key_size: int | None, value_size: int) -> int:
 
 
 @lru_cache(maxsize=4096)
-def _before_value(size: int) -> bytes:
-    """Everything before the value of a record that has no other field."""
+def _before_value(size: int, behind: int = 0) -> bytes:
+    """Everything before the value of a record without a key. `behind`: the size of the fields that follow it."""
     inner = _VALUE + varint(size)
-    return _RECORDS + varint(len(inner) + size) + inner
+    return _RECORDS + varint(len(inner) + size + behind) + inner
 
 
 @lru_cache(maxsize=4096)
-def _around_key(key_size: int, value_size: int) -> tuple[bytes, bytes]:
-    """What comes before the key, and between key and value, of a record that has only these two fields."""
+def _around_key(key_size: int, value_size: int, behind: int = 0) -> tuple[bytes, bytes]:
+    """What comes before the key, and between key and value. `behind`: the size of the fields that follow."""
     before_key, before_value = _KEY + varint(key_size), _VALUE + varint(value_size)
-    body_size = len(before_key) + key_size + len(before_value) + value_size
+    body_size = len(before_key) + key_size + len(before_value) + value_size + behind
     return _RECORDS + varint(body_size) + before_key, before_value
 
 
@@ -178,8 +210,8 @@ def _count_elements(raw: bytes, count: int) -> None:
 
 FIELDS_MAX = 100_000
 """Most fields in a request, those of its records and of their headers counted one by one."""
-UNCOUNTED_BYTES = 16 * 1024
-"""A request up to this size is parsed as it is: it cannot take more than a megabyte."""
+UNCOUNTED_BYTES = FIELDS_MAX
+"""A request up to this size is parsed as it is: nothing that is counted has less than a byte."""
 
 _NUMBERS = frozenset(
     kind

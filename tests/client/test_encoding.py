@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from typing import Any
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq import NewRecord
 from raftmq.client.records import encode, encode_batch, to_record
 from raftmq.client.router import ClusterClock
+from raftmq.errors import InvalidArgument
 from raftmq.records.batch import plain_records
 
 VALUES = st.binary(max_size=150)
@@ -18,7 +22,7 @@ OTHERS = st.sampled_from(
         NewRecord(None),
         NewRecord(bytearray(b"may change")),  # type: ignore[arg-type]
         NewRecord("text"),  # type: ignore[arg-type]
-        NewRecord(b"", headers=[("name", b"")]),
+        NewRecord(b"", headers=[("", b"")]),
         NewRecord(b"", timestamp_ms=1),
         NewRecord(b"", deliver_at_ms=1),
         NewRecord(b"", expires_at_ms=1),
@@ -54,3 +58,31 @@ HEADERS = st.lists(st.tuples(st.text(min_size=1, max_size=9), VALUES), max_size=
 def test_headers(value: bytes | None, key: bytes | None, headers: list[tuple[str, bytes]], stamp: int | None) -> None:
     record, clock = NewRecord(value, key, headers, stamp), ClusterClock()
     assert encode(record, clock).data == plain_records([to_record(record, clock)]).payload
+
+
+@given(PLAIN, st.data())
+def test_records_with_headers_are_encoded_at_once_too(plain: list[NewRecord], data: st.DataObject) -> None:
+    records = [record._replace(headers=data.draw(HEADERS)) for record in plain]
+    together = encode_batch(records)
+    assert together is not None
+    assert together.data == plain_records([to_record(record, ClusterClock()) for record in records]).payload
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        [("", b"v")],
+        [("é" * 129, b"v")],
+        [("h", bytes(64 * 1024 + 1))],
+        [("h", b"v")] * 257,
+        [("h", "text")],
+        [(7, b"v")],
+        [([], b"v")],
+        [("h", b"v", b"more")],
+        ["h"],
+    ],
+)
+def test_wrong_headers_are_refused(headers: Any) -> None:
+    assert encode_batch([NewRecord(b"v", headers=headers)]) is None
+    with pytest.raises(InvalidArgument, match="header"):
+        encode(NewRecord(b"v", headers=headers), ClusterClock())

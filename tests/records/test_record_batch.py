@@ -259,3 +259,37 @@ def test_an_empty_batch_cannot_be_made() -> None:
     with pytest.raises(InvalidArgument) as caught:
         make_batch([])
     assert caught.value.field == "records"
+
+
+HEADER = types_pb2.Header(name="h", value=b"v")
+
+
+@pytest.mark.parametrize(
+    ("fields", "blamed"),
+    [
+        ({"headers": [HEADER, types_pb2.Header(value=b"v")]}, "headers[1].name"),
+        ({"headers": [types_pb2.Header(name="é" * 129)]}, "headers[0].name"),
+        ({"headers": [types_pb2.Header(name="h", value=bytes(64 * 1024 + 1))]}, "headers[0].value"),
+        ({"headers": [HEADER] * 257}, "headers"),
+        ({"timestamp_ms": -1}, "timestamp_ms"),
+        ({"timestamp_ms": 2**62}, "timestamp_ms"),
+        ({"deliver_at_ms": 2_000_000_000}, "deliver_at_ms"),
+        ({"expires_at_ms": -1}, "expires_at_ms"),
+        ({"priority": 10}, "priority"),
+        ({"offset_delta": 0}, "offset_delta"),
+    ],
+)
+def test_one_wrong_record_among_many_with_headers_is_named(fields: dict[str, Any], blamed: str) -> None:
+    records = [record(headers=[HEADER])] * 20
+    records[7] = record(**fields)
+    with pytest.raises(InvalidArgument) as refused:
+        make_batch(records)
+    assert refused.value.field == f"records[7].{blamed}"
+
+
+def test_many_records_with_headers_are_not_checked_one_by_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(batches, "_check_record")
+    largest = types_pb2.Header(name="é" * 128, value=bytes(64 * 1024))
+    records = [record(headers=[HEADER] * 256), record(headers=[largest, types_pb2.Header(name="empty")]), record()] * 5
+    made = make_batch(records)
+    assert decode_records(made.header, made.records) == records

@@ -7,7 +7,6 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from raftmq.v1 import types_pb2 as _types_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -45,7 +44,7 @@ Global___RecordColumns: _TypeAlias = RecordColumns  # noqa: Y015
 
 @_typing.final
 class Columns(_message.Message):
-    """The fields of `Record` under the same numbers, each repeated."""
+    """The fields of `Record` under the same numbers, each repeated; the headers are joined in the same way."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -62,7 +61,7 @@ class Columns(_message.Message):
     @_builtins.property
     def value(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
-    def headers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Header]: ...
+    def headers(self) -> Global___HeaderColumns: ...
     @_builtins.property
     def timestamp_ms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -78,17 +77,43 @@ class Columns(_message.Message):
         *,
         key: _abc.Iterable[_builtins.bytes] | None = ...,
         value: _abc.Iterable[_builtins.bytes] | None = ...,
-        headers: _abc.Iterable[_types_pb2.Header] | None = ...,
+        headers: Global___HeaderColumns | None = ...,
         timestamp_ms: _abc.Iterable[_builtins.int] | None = ...,
         offset_delta: _abc.Iterable[_builtins.int] | None = ...,
         deliver_at_ms: _abc.Iterable[_builtins.int] | None = ...,
         expires_at_ms: _abc.Iterable[_builtins.int] | None = ...,
         priority: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["headers", b"headers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
     _ClearFieldArgType: _TypeAlias = _typing.Literal["deliver_at_ms", b"deliver_at_ms", "expires_at_ms", b"expires_at_ms", "headers", b"headers", "key", b"key", "offset_delta", b"offset_delta", "priority", b"priority", "timestamp_ms", b"timestamp_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Columns: _TypeAlias = Columns  # noqa: Y015
+
+@_typing.final
+class HeaderColumns(_message.Message):
+    """The fields of `Header`. One that is empty is not written, and is missing here."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def name(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def value(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
+    def __init__(
+        self,
+        *,
+        name: _abc.Iterable[_builtins.str] | None = ...,
+        value: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___HeaderColumns: _TypeAlias = HeaderColumns  # noqa: Y015
