@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -316,21 +317,12 @@ class Taking:
 
 def in_stages(image: MetadataImage) -> list[list[_Wanted]]:
     """Sort all partitions into stages, in the order in which the backup reads their states: the consumer groups'
-    offsets before the records that the offsets refer to, and a topic before the dead-letter topics of its queue
-    groups. Coordinators of transactions come last: they must know every producer in its newest epoch."""
-    names = {topic.topic_id: topic.name for topic in image.topics.values()}
-    letters = [
-        (names[group.topic_id], group.settings.dead_letter_topic)
-        for _, group in sorted(image.queue_groups.items())
-        if group.settings.dead_letter_topic
-    ]
-    stage = {name: 0 if topic.kind is TopicKind.CONSUMER_GROUPS else 1 for name, topic in image.topics.items()}
-    for _ in image.topics:  # no chain of dead-letter topics is longer than this, and there are no cycles
-        late = [(source, target) for source, target in letters if stage.get(target, len(stage) + 2) <= stage[source]]
-        if not late:
-            break
-        for source, target in late:
-            stage[target] = stage[source] + 1
+    offsets before the records that the offsets refer to, and a topic before those that get the dead letters of its
+    queue groups. Coordinators of transactions come last: they must know every producer in its newest epoch."""
+    hops = _hops_of_dead_letters(image)
+    stage = {
+        name: 0 if topic.kind is TopicKind.CONSUMER_GROUPS else 1 + hops[name] for name, topic in image.topics.items()
+    }
     last = max(stage.values(), default=0) + 1
     stage |= {name: last for name, topic in image.topics.items() if topic.kind is TopicKind.TRANSACTIONS}
     return [
@@ -338,6 +330,36 @@ def in_stages(image: MetadataImage) -> list[list[_Wanted]]:
          for partition in image.topics[name].partitions]
         for number in range(max(stage.values(), default=-1) + 1)
     ]  # fmt: skip
+
+
+def _hops_of_dead_letters(image: MetadataImage) -> Counter[str]:
+    """For each topic, through how many others dead letters may have come to it, by any binding of an exchange. Where
+    exchanges lead them round in a circle there is no such order: the step that closes it is left out."""
+    names = {topic.topic_id: topic.name for topic in image.topics.values()}
+    following: dict[str, list[str]] = {}  # exchanges have a "/" before their names
+    for _, group in sorted(image.queue_groups.items()):
+        if group.settings.has_dead_letters:
+            target = group.settings.dead_letter_topic or f"/{group.settings.dead_letter_exchange}"
+            following.setdefault(names[group.topic_id], []).append(target)
+    sources = sorted(following)
+    for name, exchange in image.exchanges.items():
+        bound = [binding.topic or f"/{binding.exchange}" for binding in exchange.bindings]
+        following[f"/{name}"] = [*bound, f"/{exchange.alternate}"]
+    # Depth first: each is finished after all that it leads to, but for those that it was reached by.
+    finished: dict[str, int] = {}
+    seen, path = set[str](), [("", iter(sources))]
+    while path:
+        if (place := next(path[-1][1], None)) is None:
+            finished[path.pop()[0]] = len(finished)
+        elif place not in seen:
+            seen.add(place)
+            path.append((place, iter(following.get(place, ()))))
+    hops = Counter[str]()
+    for place in reversed(finished):
+        for target in following.get(place, ()):
+            if finished[target] < finished[place]:
+                hops[target] = max(hops[target], hops[place] + (not place.startswith("/")))
+    return hops
 
 
 def _with_added(image: MetadataImage, taken: Sequence[_Wanted]) -> list[list[_Wanted]]:

@@ -138,6 +138,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Admin.CreateTopic": (
         Need(CREATE, TOPIC, "name"), Need(ALTER, GROUP, "queue_groups[].name"),
         Need(READ, TOPIC, "name", unless=_has_no_groups), _topic(WRITE, "queue_groups[].settings.dead_letter_topic"),
+        Need(WRITE, EXCHANGE, "queue_groups[].settings.dead_letter_exchange"),
         Need(DELETE, TOPIC, "name", unless=removal.creates_what_stays, purpose="it would be deleted when unused"),
     ),
     "Admin.CreateTopics": SIGNED_IN,  # each topic is a CreateTopic

@@ -60,8 +60,9 @@ WORTH_REACHING = (
     "publications in doubt that did not count",
     "dead letters copied", "dead letters removed", "dead letters copied by another leader",
     "dead letters of a message parked again",
-    "messages swept as EXPIRED", "messages swept as OVERFLOWED", "messages swept as PURGED", "messages parked as EXPIRED",
-    "messages parked as OVERFLOWED", "messages parked as TOO_MANY_DELIVERIES", "messages given back unseen",
+    "messages swept as EXPIRED", "messages swept as OVERFLOWED", "messages swept as PURGED",
+    "messages parked as EXPIRED", "messages parked as OVERFLOWED", "messages parked as TOO_MANY_DELIVERIES",
+    "messages given back unseen",
     "call QUEUE_FULL", "call OVERFLOW_DROPPED", "publication OVERFLOW_DROPPED", "records dropped for newer ones",
 )  # fmt: skip
 """States that a batch should come through; one that is never reached is a hole in the workload."""

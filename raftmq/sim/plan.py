@@ -174,10 +174,7 @@ def draw(seed: int) -> Plan:
     if rng.random() < queueing.SHARE and plan.group is None:
         _work_on_queues(rng, plan)
         _show_faces(Random(f"faces {seed}"), plan)
-        limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)  # of its own, too
-        plan.queues[0] = replace(plan.queues[0], settings=limited)
-        losses = Random(f"losses {seed}")  # of its own, too
-        plan.queues = [queueing.draw_losses(losses, queue, plan.election_ms) for queue in plan.queues]
+        _limit_queues(seed, plan)
         _leave_alone(Random(f"idle {seed}"), plan)  # of its own, too
         plan.worker_faults = draw_worker_faults(Random(f"workers {seed}"), plan.queues, plan.safety)
     if nodes >= 3 and not plan.queues and plan.group is None and Random(f"overload {seed}").random() < OVERLOADED:
@@ -271,6 +268,14 @@ def _show_faces(rng: Random, plan: Plan) -> None:
     if any(queue.results.share for queue in plan.queues):
         # What comes of messages is as much again.
         plan.producers = [replace(producer, pause_ms=2 * producer.pause_ms) for producer in plan.producers]
+
+
+def _limit_queues(seed: int, plan: Plan) -> None:
+    """What groups may have before them, and what they lose; each drawn by a generator of its own."""
+    limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
+    plan.queues[0] = replace(plan.queues[0], settings=limited)
+    losses = Random(f"losses {seed}")
+    plan.queues = [queueing.draw_losses(losses, queue, plan.election_ms) for queue in plan.queues]
 
 
 def _leave_alone(rng: Random, plan: Plan) -> None:

@@ -13,6 +13,7 @@ from raftmq.config import ClusterConfig
 from raftmq.ids import GroupId, NodeId, ProducerId, ReplicaId, StoreId
 from raftmq.metadata import events
 from raftmq.metadata.events import OperationKind
+from raftmq.metadata.exchanges import Binding, BindingAdded, ExchangeDeclared, ExchangeKind
 from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.queue_groups import QueueGroupSet
 from raftmq.metadata.topics import AlterTopic, TopicPolicy, alter_topic
@@ -119,3 +120,13 @@ def test_offsets_go_before_records_and_dead_letters_after_what_they_come_from() 
     ]
     known = image(groups, created(2, "z", 2), created(3, "b", 3), created(4, "a", 4), *letters)
     assert [[one.topic.name for one in stage] for stage in in_stages(known)] == [["__groups"], ["b"], ["z"], ["a"]]
+
+
+def test_dead_letters_come_later_also_by_exchanges_and_circles_end() -> None:
+    settings = QueueSettings(dead_letter_exchange="dead")
+    known = image(
+        created(1, "z", 1), created(2, "a", 2), created(3, "b", 3), QueueGroupSet(1, 1, "packers", settings),
+        ExchangeDeclared("other", ExchangeKind.FANOUT), ExchangeDeclared("dead", ExchangeKind.FANOUT, "other"),
+        BindingAdded("dead", Binding("z")), BindingAdded("other", Binding("a")),
+    )  # fmt: skip
+    assert [[one.topic.name for one in stage] for stage in in_stages(known)] == [[], ["b", "z"], ["a"]]

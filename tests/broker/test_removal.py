@@ -123,6 +123,10 @@ def test_dead_letters_go_to_an_exchange_only_for_who_may_publish_there(authorize
     request.settings.dead_letter_exchange = "dead"
     with pytest.raises(PermissionDenied, match="exchange"):
         is_allowed(authorizer, "Queue.SetGroup", request)
+    created = admin_pb2.CreateTopicRequest(name="new")
+    created.queue_groups.add(name="jobs", settings=request.settings)
+    with pytest.raises(PermissionDenied, match="exchange"):
+        is_allowed(authorizer, "Admin.CreateTopic", created)
 
 
 def test_messages_are_passed_over_where_the_log_keeps_them(authorizer: Authorizer) -> None:

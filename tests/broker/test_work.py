@@ -18,7 +18,7 @@ from raftmq.ids import LogIndex, NodeId, Offset, Term
 from raftmq.metadata.queue_groups import QueueGroupSet
 from raftmq.partition.queues.commands import Status
 from raftmq.replica.append import Ack
-from raftmq.replica.queues.requests import PublishRequest, Received, ReceiveRequest, SettleRequest
+from raftmq.replica.queues.requests import Delivery, PublishRequest, Received, ReceiveRequest, SettleRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.broker.cluster import Node, open_streams, refusal, running
@@ -224,3 +224,26 @@ async def test_what_follows_the_first_message_does_not_subscribe(nodes: list[Nod
     refused = await refusal(call.read())
     assert isinstance(refused, InvalidArgument)
     assert refused.field == "subscription"
+
+
+async def test_the_active_worker_gives_way_when_its_stream_ends(
+    nodes: list[Node], queues: Queues, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    left: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+
+    async def receive(request: ReceiveRequest) -> Received:
+        if request.leaves:
+            left.set_result(request.worker)
+        return Received(bytes(16), 1_000, 0, [] if request.leaves else [Delivery(1, 7, types_pb2.Record(), 1, 0, 5)])
+
+    monkeypatch.setattr(queues, "receive", receive)
+    for node in nodes:
+        event = QueueGroupSet(1, 1, "billing", QueueSettings(single_active_worker=True))
+        node.cluster.image = node.cluster.image.replay(event)
+    call = cast(Any, nodes[0].queue.Work)()
+    subscription = queue_pb2.ReceiveRequest(topic="orders", group="billing", partition=0, worker="ann")
+    await call.write(Request(subscription=subscription))
+    await call.write(Request(credit=queue_pb2.WorkCredit(messages=1)))
+    assert (await call.read()).HasField("messages")
+    call.cancel()
+    assert await left == "ann"

@@ -127,6 +127,10 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     assert (anew.code, cells(anew)[1:]) == (OK, [["0", "0"], ["1", "0"]])
     again = await command("queue", "receive", "jobs", "mail", "-p", "0", "--max", "2", "--wait-ms", PATIENCE_MS)
     assert again.out == "0\n1\n"
+    purged = await command("queue", "purge", "jobs", "mail", "--yes")
+    assert (purged.code, purged.out.split()[0], int(purged.out.split()[1]) > 0) == (OK, "purged", True)
+    again = await command("queue", "purge", "jobs", "mail", "--yes", "--json")
+    assert json.loads(again.out) == {"purged": 0}
     deleted = await command("queue", "delete", "jobs", "mail", "--yes")
     assert deleted.out == "deleted group mail of topic jobs\n"
     gone = await command("queue", "describe", "jobs", "mail")
@@ -436,7 +440,7 @@ async def test_wrong_usage_is_told_before_anybody_is_asked(
 async def test_every_verb_stands_in_the_help(raftmq_command: Command, family: str) -> None:
     verbs = {
         "queue": "set list describe delete receive ack release retry park extend peek redrive seek resume cancel pipe "
-        "processed",
+        "processed purge",
         "group": "list describe commit reset delete",
         "quota": "set list delete",
     }

@@ -169,6 +169,7 @@ class SlowRouter:
     def __init__(self, *answers: queue_pb2.ReceiveResponse) -> None:
         self.policy = RetryPolicy(initial_ms=1, max_ms=1)
         self.given_back: list[bytes] = []
+        self.left: list[str] = []
         self.on_its_way = asyncio.Event()
         self.breaks = 0
         """So many answers are lost, with the connection."""
@@ -181,6 +182,9 @@ class SlowRouter:
         if isinstance(request, queue_pb2.ReleaseRequest):
             self.given_back += request.tokens
             return queue_pb2.ReleaseResponse()
+        if request.leave:
+            self.left.append(request.worker)
+            return queue_pb2.ReceiveResponse()
         if self.pauses:
             asyncio.get_running_loop().call_soon(self.pauses.pop())
             raise QueuePaused("somebody wants it so", retry_after_ms=1_000)
@@ -299,6 +303,17 @@ async def test_what_is_on_its_way_when_a_worker_closes_goes_back() -> None:
     async with router.worker():
         await router.on_its_way.wait()
     assert router.given_back == [b"7"]
+
+
+@pytest.mark.parametrize("is_single", [False, True])
+async def test_a_worker_that_closes_leaves_where_only_one_is_active(is_single: bool) -> None:
+    """Nowhere else: nodes of earlier versions would lease it a message."""
+    answer = leased(7, lease_ms=600_000)
+    answer.single_active_worker = is_single
+    router = SlowRouter(answer)
+    async with router.worker() as worker:
+        (await anext(worker)).settled()
+    assert router.left == ["w"] * is_single
 
 
 async def test_what_has_come_when_the_work_is_cancelled_goes_back() -> None:

@@ -130,3 +130,34 @@ async def test_a_stream_gives_as_much_as_it_was_credited_and_takes_every_verdict
             (letter,), _ = await client.queues.peek("streams", GROUP, 0)
             assert (letter.value, letter.reason) == (b"2", "torn")
             stream.cancel()
+
+
+async def test_a_rejected_message_comes_again_by_a_queue_without_workers(cluster: LocalCluster) -> None:
+    values = [b"%d" % number for number in range(200)]
+    async with raftmq.connect(cluster.bootstrap) as client:
+        back = {"dead_letter_exchange": "again", "dead_letter_remove": True}
+        await topic_of(client, "waiting", [], message_ttl_ms=200, at_expiry="park", **back)
+        await topic_of(client, "work", values, dead_letter_topic="waiting", dead_letter_remove=True)
+        await client.queues.settle("work", GROUP, await take(client, "work", len(values)), "park", reason="later")
+        await client.exchanges.declare("again", "fanout")
+        await client.exchanges.bind("again", topic="work")
+        assert sorted(await left(client, "work", len(values))) == sorted(values)
+
+
+async def test_of_workers_without_names_one_is_active_until_it_closes(
+    cluster: LocalCluster,
+) -> None:
+    """What it had fetched ahead was not delivered: with a limit of one delivery, it would be a dead letter."""
+    async with raftmq.connect(cluster.bootstrap) as client:
+        await topic_of(client, "turns", [b"0", b"1", b"2"], single_active_worker=True, deliveries_max=1)
+        async with client.queue("turns", GROUP, prefetch=2) as first:
+            await (await anext(first)).ack()
+            second = await client.queue("turns", GROUP).__aenter__()
+            await second.polled(20_000)
+            assert await second.get(1) is None
+        try:
+            rest = [await anext(second), await anext(second)]
+            assert [(message.value, message.attempt) for message in rest] == [(b"1", 1), (b"2", 1)]
+            await asyncio.gather(*(message.ack() for message in rest))
+        finally:
+            await second.close()

@@ -36,7 +36,7 @@ class WorkerLine:
     def update(self, calling: Iterable[str], leases: Leases, now: float) -> None:
         """`calling`: the workers of all calls that have no answer yet, in the order of these."""
         busy = dict.fromkeys(calling, inf)
-        if (active := self.active) in leases.holders:
+        if (active := self.active) is not None and active in leases.holders:
             busy[active] = inf
         kept = {worker: min(at, now + GONE_AFTER_S) for worker, at in self._gone_at.items() if at > now}
         self._gone_at = kept | busy

@@ -109,8 +109,8 @@ class NoVanish(Invariant):
 class Attempts(Invariant):
     """Q4: the number of a delivery is the number of grants that the log has of its message, less those that were given
     back unseen, and failures are what failed: retries that were accepted and leases that ran out. A message is parked
-    when its failures reach the limit, or a worker parks it; not before, but by Q11. Exceptions: groups that drop such a message; those for which a lease that runs out is
-    no failure."""
+    when its failures reach the limit, or a worker parks it; not before, but by Q11. Exceptions: groups that drop such a
+    message; those for which a lease that runs out is no failure."""
 
     name = "Q4 attempts"
 
@@ -313,8 +313,8 @@ class DeadLetters(Invariant):
     """Q9: what is parked reaches the topic of dead letters: of every message that is parked in the end there is a copy,
     and as many as a leader has said that there are, each with its key, its value and a reason; so what is removed once
     it has been copied is never in neither place. There are no more copies of a message than times that it was parked,
-    and none of what never was. Where a leader dies in between, the id of the copy has it stored once. Exception: copies that
-    share a request with others may be there more often."""
+    and none of what never was. Where a leader dies in between, the id of the copy has it stored once. Exception: copies
+    that share a request with others may be there more often."""
 
     name = "Q9 dead letters"
 
