@@ -301,7 +301,8 @@ class Channel:
                 self.connection.own(queue)
         name = self._last_queue = name or queue.declared.name
         if not asked.no_wait or "x-expires" in queue.declared.arguments:
-            ready = min(await queue.count(is_use=not asked.passive), _COUNT_MAX)
+            await self.consuming.until_buried(queue)
+            ready = min(await queue.count(is_use=True), _COUNT_MAX)
             self.answer(asked, "queue.declare_ok", name=name, messages=ready, consumers=queues.consumers(queue.key))
 
     async def _queue_bind(self, asked: Any) -> None:

@@ -48,7 +48,8 @@ class Consumer:
         consuming = self._consuming
         if not self.is_started or not consuming.connection.takes_messages:
             return 0
-        return UNACKNOWLEDGED_MAX if self._no_ack else min(self.left, consuming.limit - consuming.unsettled)
+        shared = consuming.limit - consuming.unsettled
+        return UNACKNOWLEDGED_MAX if self._no_ack and shared > 0 else min(self.left, shared)
 
     def take(self, message: Message) -> None:
         self.left -= not self._no_ack
@@ -77,6 +78,8 @@ class Consuming:
         """Verdicts that wait for the end of a transaction. None: the channel has none."""
         self.touched: dict[Queue, None] = {}
         """Queues that have got verdicts which may not be safe yet."""
+        self._burying: dict[Queue, None] = {}
+        """Those whose dead letters may still be on their way."""
         self._unacknowledged: OrderedDict[int, Unacknowledged] = OrderedDict()
         self._tag = 0
         self._turn = 0
@@ -164,6 +167,7 @@ class Consuming:
 
     async def get(self, asked: Any) -> None:
         queue = await self._readable(asked.name)
+        await self.until_buried(queue)
         if self._host.parts.calls.quotas.active:
             await self.connection.session.until_paid()
         if len(self._unacknowledged) >= UNACKNOWLEDGED_MAX:
@@ -217,6 +221,8 @@ class Consuming:
         for queue, messages in by_queue.items():
             self._counts[_COUNTED[verdict]] += len(messages)
             self.touched[queue] = None
+            if verdict is Verdict.REJECT and "x-dead-letter-exchange" in queue.declared.arguments:
+                self._burying[queue] = None
             queue.settle(verdict, messages)
         self.feed_soon()
 
@@ -232,9 +238,16 @@ class Consuming:
         queues = list(dict.fromkeys(consumer.queue for consumer in self.consumers.values()))
         if len(self.touched) > 2 * len(queues) + 100:
             self.touched = {queue: None for queue in self.touched if not queue.is_gone}
+            self._burying = {queue: None for queue in self._burying if not queue.is_gone}
         self._turn = (self._turn + 1) % (len(queues) or 1)
         for queue in queues[self._turn :] + queues[: self._turn]:
             queue.feed()
+
+    async def until_buried(self, asked: Queue) -> None:
+        """A program that rejects a message finds it in the queue for dead letters, which may be the one `asked` for."""
+        for queue in [queue for queue in self._burying if queue is not asked]:
+            del self._burying[queue]
+            await queue.until_buried()
 
     async def flush(self) -> None:
         """Return when all verdicts are safe."""

@@ -257,6 +257,8 @@ def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "
             raise precondition_failed(f"invalid arg 'x-match': {match!r} is none of all, any, all-with-x, any-with-x")
         names = [name for name in arguments if not name.startswith("x-match" if "-" in match else "x-")]
         headers = tuple(sorted(BindingHeader(printable(name), comparable(arguments[name])) for name in names))
+        if not headers and match.startswith("any"):
+            headers = (BindingHeader("x-match", b"\0\0"),)  # fits nothing, as any of no headers does
         arguments = {name: value for name, value in arguments.items() if name not in (*names, "x-match")}
     if kind in (ExchangeKind.FANOUT, ExchangeKind.HEADERS) and key:
         label["key"], key = key, ""

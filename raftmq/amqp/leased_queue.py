@@ -37,6 +37,7 @@ SURPLUS_S = 0.2
 """How long a message waits here whose consumer has lost its room meanwhile, as those do that share a channel's limit.
 """
 PAUSE_MAX_S = 1.0
+BURIAL_S = 1.0
 _SENT = Envelope(b"\0\0", b"\0\0")
 
 
@@ -61,6 +62,9 @@ class Source(Protocol):
 
     async def flush(self) -> None:
         """Return when all has arrived that was published through this node."""
+
+    async def has_dead_letters(self) -> bool:
+        """That are yet to reach their queues."""
 
     async def count(self, *, is_use: bool) -> int: ...
 
@@ -251,6 +255,13 @@ class LeasedQueue(Queue):
     async def flush(self) -> None:
         await self._until_all_is_there()
         await self._settled.caught_up()
+
+    async def until_buried(self) -> None:
+        with suppress(RaftmqError, TimeoutError):
+            async with asyncio.timeout(BURIAL_S):
+                await self._settled.caught_up()
+                while await self.source.has_dead_letters():  # noqa: ASYNC110  it asks another node
+                    await asyncio.sleep(PAUSE_S / 10)
 
     async def _until_all_is_there(self) -> None:
         await self.source.flush()

@@ -183,6 +183,9 @@ class Queue(ABC):
     def delivered(self, message: Message) -> None:  # noqa: B027
         """`message` was sent to a client, and waits for its verdict."""
 
+    async def until_buried(self) -> None:  # noqa: B027
+        """Return when its dead letters have left, or have had their time to. Raises nothing."""
+
     async def flush(self) -> None:  # noqa: B027
         """Return when all has happened that was published to it, or settled, through this node before. The following
         four begin with it: a program that publishes and then counts finds its message."""

@@ -111,6 +111,9 @@ class RemoteQueue:
     async def flush(self) -> None:
         await self._node.flush()
 
+    async def has_dead_letters(self) -> bool:
+        return False  # they leave at once
+
     async def count(self, *, is_use: bool) -> int:
         return (await self.ask(Call.USE if is_use else Call.COUNT)).count
 

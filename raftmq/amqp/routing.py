@@ -46,13 +46,10 @@ class _Router(Router):
         super().__init__(exchanges, before)
         self._directory = directory
 
-    def step(self, name: str, routing_key: str, headers: Mapping[str, list[bytes]]) -> Step:
+    def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> Step:
         exchange = self.exchanges[name]
-        fitting = (
-            *super().step(name, routing_key, headers).bindings,
-            *self._directory.fitting(exchange, routing_key, headers),
-        )
-        if fitting:
+        in_memory = [binding for key in keys for binding in self._directory.fitting(exchange, key, headers)]
+        if fitting := (*super().step(name, keys, headers).bindings, *in_memory):
             return Step(name, fitting)
         alternate = exchange.alternate or own_name(exchange_of(exchange).arguments.get("alternate-exchange", ""))
         return Step(name, (), alternate if alternate in self.exchanges else "")
@@ -116,9 +113,9 @@ class Routes:
         if exchanges is not self._router.exchanges:
             self._router = _Router(exchanges, self._router, self._directory)
         headers = [(printable(header), comparable(value)) for header, value in envelope.headers.items()]
-        found = [self._router.route(name, key, headers) for key in keys]
-        reached = [topic if (place := place_of(topic)) is None else place[1] for one in found for topic in one.topics]
-        by_headers = any(exchanges[step.exchange].kind is ExchangeKind.HEADERS for one in found for step in one.steps)
+        found = self._router.route(name, keys[0], headers, keys[1:])
+        reached = [topic if (place := place_of(topic)) is None else place[1] for topic in found.topics]
+        by_headers = any(exchanges[step.exchange].kind is ExchangeKind.HEADERS for step in found.steps)
         declared = exchange_of(exchanges[name])
         return self._to(reached, is_internal=declared.internal, may_delay=declared.type == DELAYED), by_headers
 

@@ -188,6 +188,10 @@ class Topic(Outbox[_Item]):
     async def extend(self, tokens: Sequence[bytes]) -> None:
         await self._ask("Queue.Extend", queue_pb2.ExtendRequest(tokens=tokens, lease=_LEASE))
 
+    async def has_dead_letters(self) -> bool:
+        described = await self._ask("Queue.DescribeGroup", queue_pb2.DescribeGroupRequest())
+        return any(one.unrouted for one in described.partitions)
+
     async def count(self, *, is_use: bool) -> int:
         if is_use and self._record().settings.unused_ms:
             touch = self._parts.call("Admin.DescribeTopic", admin_pb2.DescribeTopicRequest(name=self._name, touch=True))

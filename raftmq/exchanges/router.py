@@ -51,8 +51,11 @@ class Router:
                 if old is not None and new is None:
                     self._matchers.pop(old.name, None)
 
-    def route(self, exchange: str, routing_key: str, headers: Sequence[tuple[str, bytes]] = ()) -> Route:
-        """Where a record goes that is published to `exchange`. Raises UnknownExchange."""
+    def route(
+        self, exchange: str, routing_key: str, headers: Sequence[tuple[str, bytes]] = (), more_keys: Sequence[str] = ()
+    ) -> Route:
+        """Where a record goes that is published to `exchange`. `more_keys`: at each exchange, a binding may fit one of
+        these instead. Raises UnknownExchange."""
         if exchange not in self.exchanges:
             raise UnknownExchange(f"there is no exchange {exchange[:NAME_SHOWN]!r}", field="exchange")
         by_name: dict[str, list[bytes]] = {}
@@ -63,7 +66,7 @@ class Router:
         topics: dict[str, None] = {}
         steps: list[Step] = []
         for name in turns:
-            step = self.step(name, routing_key, by_name)
+            step = self.step(name, (routing_key, *more_keys), by_name)
             steps.append(step)
             topics.update((binding.topic, None) for binding in step.bindings if binding.topic)
             for further in (*(binding.exchange for binding in step.bindings), step.alternate):
@@ -72,10 +75,10 @@ class Router:
                     turns.append(further)
         return Route(tuple(topics), tuple(steps))
 
-    def step(self, name: str, routing_key: str, headers: Mapping[str, list[bytes]]) -> Step:
+    def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> Step:
         """The turn of one exchange."""
         matcher, exchange = self._matchers.get(name), self.exchanges[name]
         if matcher is None or matcher.exchange is not exchange:
             matcher = self._matchers[name] = Matcher(exchange) if matcher is None else matcher.following(exchange)
-        fitting = tuple(matcher.fitting(routing_key, headers))
+        fitting = tuple(binding for key in keys for binding in matcher.fitting(key, headers))
         return Step(name, fitting, "" if fitting else matcher.exchange.alternate)

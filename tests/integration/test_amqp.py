@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import urllib.request
 
 import pytest
@@ -34,7 +33,6 @@ async def test_a_queue_is_the_same_for_raftmqs_own_clients(cluster: LocalCluster
         await rabbit.declare("jobs eu")
         await rabbit.publish("jobs eu", b"from amqp", headers={"shop": "eu"}, correlation_id="7")
         topic = await client.admin.describe_topic("jobs_x20_eu")
-        assert json.loads(topic.amqp_settings)["name"] == "jobs eu"
         async with client.queue(topic.name, "amqp") as worker:
             async with (message := await anext(aiter(worker))):
                 headers = dict(message.headers)

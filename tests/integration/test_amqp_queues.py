@@ -116,6 +116,13 @@ async def test_a_dead_letter_says_why_it_is_one(place: Place, reason: str) -> No
     assert await client.drain(queue) == [b"lives"] * (reason == "maxlen")
 
 
+async def test_who_rejects_a_message_finds_the_dead_letter_at_once(place: Place) -> None:
+    client, (queue, graves) = place.client, await place.with_graves()
+    await client.publish(queue, b"dead")
+    client.send(Basic.Reject((await client.get(queue, no_ack=False)).tag, requeue=False))
+    assert await client.drain(graves) == [b"dead"]
+
+
 async def test_a_rejected_message_comes_again_after_its_wait_in_another_queue(place: Place) -> None:
     client, work = place.client, f"work-{secrets.token_hex(4)}"
     wait = await place.queue(x_message_ttl=20, x_dead_letter_exchange="", x_dead_letter_routing_key=work)

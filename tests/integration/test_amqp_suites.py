@@ -28,8 +28,8 @@ JAVA_CLASSES_LEFT_OUT = (
     "ClusteredTestBase",  # run rabbitmqctl
     "FunctionalTestSuite",
 )  # fmt: skip
-JAVA_DIFFERS: dict[str, str] = {}
-"""Tests of the Java client that want what docs/rabbitmq.md names as different."""
+JAVA_DIFFERS = ("connectionCloseAuthFailure", "plainLogin", "aMQPlainLogin")
+"""These want a wrong password refused, which an open cluster does not look at."""
 
 
 def port_of(cluster: LocalCluster) -> str:
@@ -118,14 +118,12 @@ async def test_those_of_the_java_client(cluster: LocalCluster, tmp_path: Path) -
     sources = checkout("rabbitmq-java-client", tmp_path) / "src/test/java"
     place = copied("amqp-java-suite", tmp_path)
     fetched([tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place)
-    utilities = sources / "com/rabbitmq/client/test/TestUtils.java"
-    told = f'connectionFactory.setHost("127.0.0.1"); connectionFactory.setPort({port_of(cluster)});'
-    utilities.write_text(
-        utilities.read_text().replace("setIoLayer(connectionFactory);", f"{told} setIoLayer(connectionFactory);")
-    )
-    files = [
-        file for file in sorted(utilities.parent.glob("functional/*.java")) if file.stem not in JAVA_CLASSES_LEFT_OUT
-    ]
+    tests = sources / "com/rabbitmq/client/test"
+    for file in (tests / "TestUtils.java", *tests.glob("functional/*.java")):
+        told = f'{{ setHost("127.0.0.1"); setPort({port_of(cluster)}); }}'
+        text = file.read_text().replace("extends ConnectionFactory {", f"extends ConnectionFactory {{ {told}")
+        file.write_text(text.replace("= new ConnectionFactory();", f"= new ConnectionFactory() {{ {told} }};"))
+    files = [file for file in sorted(tests.glob("functional/*.java")) if file.stem not in JAVA_CLASSES_LEFT_OUT]
     built(
         [tool("javac"), "-nowarn", "-cp", "libs/*", "-sourcepath", str(sources), "-d", "classes", *map(str, files)],
         place,
@@ -138,4 +136,4 @@ async def test_those_of_the_java_client(cluster: LocalCluster, tmp_path: Path) -
     ]  # fmt: skip
     said = await run(command, place)
     print(said[-600:])
-    assert int(re.findall(r"(\d+) tests successful", said)[-1]) >= 200
+    assert int(re.findall(r"(\d+) tests successful", said)[-1]) >= 280
