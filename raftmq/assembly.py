@@ -63,7 +63,6 @@ from raftmq.ids import (
 )
 from raftmq.internal.v1 import peer_pb2
 from raftmq.metadata.image import MetadataImage, is_vacant
-from raftmq.metadata.maps import differences
 from raftmq.ports import Channel, Clock, Frame, LeaderNotice, PeerInfo, SnapshotPart, Store, Transport
 from raftmq.protobuf import to_fields
 from raftmq.raft.config import RaftConfig
@@ -454,7 +453,9 @@ class NodeCore(ReplicaEvents):
         image = self.controller.image
         if image is not self._image:
             are_rules_new = image.rules is not self._image.rules
-            self.queues.end_waits(_grown(self._image, image))
+            grown = image.grown_since(self._image)
+            self.queues.end_waits(grown)
+            self.host.end_waits(set(grown))
             self._adopt(image)
             if are_rules_new and self.calls.authorizer is not None:
                 self.calls.authorizer.rules_changed()
@@ -582,13 +583,3 @@ def _tokens(config: NodeConfig) -> TokenVerifier | None:
         Issuer(one.issuer, one.audience, one.keys if one.keys.startswith("https://") else Path(one.keys), one.claim)
         for one in permissions.tokens
     )
-
-
-def _grown(before: MetadataImage, image: MetadataImage) -> list[GroupId]:
-    """Return the partitions that were there `before`, of topics that have more partitions in `image`."""
-    return [
-        partition.group
-        for old, topic in differences(before.topics, image.topics)
-        if old is not None and topic is not None and len(old.partitions) < len(topic.partitions)
-        for partition in old.partitions
-    ]

@@ -12,7 +12,7 @@ from raftmq.broker.broker_service import LIST_OFFSETS
 from raftmq.broker.deadlines import CallContext
 from raftmq.broker.dispatcher import CallDispatcher
 from raftmq.broker.fan_out import Answers
-from raftmq.broker.fields import timestamp_ms
+from raftmq.broker.fields import OFFSET_MAX, timestamp_ms
 from raftmq.broker.groups import LIMIT_MS, GroupService, group_name, partitions_of
 from raftmq.broker.methods import FanOut, MethodHandler, SubRequest, Target
 from raftmq.broker.view import MetadataView
@@ -57,6 +57,54 @@ def topics_by_id(image: MetadataImage) -> dict[int, TopicRecord]:
     return {topic.topic_id: topic for topic in image.topics.values()}
 
 
+async def _offsets(
+    calls: CallDispatcher,
+    positions: Mapping[TopicPartition, int],
+    topics: Mapping[int, TopicRecord],
+    context: CallContext,
+) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
+    """The bounds of partitions, and when the record at a position in each was appended. Without the partitions whose
+    leaders do not answer."""
+    # The call may have come its one hop to this coordinator. What it asks now are calls of its own.
+    own = replace(context.narrowed(ASK_WITHIN_MS), caller=NODE, forwarded=False)
+    requests: dict[int, broker_pb2.ListOffsetsRequest] = {}
+    for key, position in positions.items():
+        if key.topic_id not in requests:
+            requests[key.topic_id] = broker_pb2.ListOffsetsRequest(
+                topic=topics[key.topic_id].name, topic_id=key.topic_id, as_far_as_known=True
+            )
+        requests[key.topic_id].partitions.append(key.partition)
+        requests[key.topic_id].positions.append(position)
+
+    def merge(
+        answers: Answers[SubRequest, broker_pb2.ListOffsetsResponse],
+    ) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
+        return {
+            TopicPartition(part.request.topic_id, offsets.partition): offsets
+            for part, answer in answers
+            if not isinstance(answer, RaftmqError)  # deleted meanwhile
+            for offsets in answer.partitions
+        }
+
+    plan = FanOut([SubRequest(request) for request in requests.values()], merge, ASK_WITHIN_MS)
+    found: dict[TopicPartition, broker_pb2.PartitionOffsets] = await calls.fan_out(LIST_OFFSETS, plan, own)
+    return found
+
+
+def _committed(group: ConsumerGroup, key: TopicPartition) -> int:
+    return group.offsets[key].position.offset if key in group.offsets else 0
+
+
+def _appended_ms(offsets: broker_pb2.PartitionOffsets) -> int | None:
+    """When the record was appended that was asked about. None: there is none yet."""
+    return offsets.position_appended_at.ToMilliseconds() if offsets.HasField("position_appended_at") else None
+
+
+def _lag(offsets: broker_pb2.PartitionOffsets, committed: int, appended_ms: int | None, now_ms: int) -> Lag:
+    records = max(0, offsets.high_watermark - max(committed, offsets.log_start_offset))
+    return Lag(offsets.high_watermark, records, 0 if appended_ms is None else max(0, now_ms - appended_ms))
+
+
 async def lags(
     calls: CallDispatcher,
     group: ConsumerGroup,
@@ -66,43 +114,9 @@ async def lags(
     context: CallContext,
 ) -> dict[TopicPartition, Lag]:
     """Without the partitions whose leaders do not answer."""
-    # The call may have come its one hop to this coordinator. What it asks now are calls of its own.
-    own = replace(context.narrowed(ASK_WITHIN_MS), caller=NODE, forwarded=False)
-    by_topic: dict[int, list[TopicPartition]] = {}
-    for key in wanted:
-        by_topic.setdefault(key.topic_id, []).append(key)
-
-    requests = []
-    for topic_id, keys in by_topic.items():
-        committed = {key.partition: group.offsets[key].position.offset for key in keys if key in group.offsets}
-        request = broker_pb2.ListOffsetsRequest(
-            topic=topics[topic_id].name,
-            topic_id=topic_id,
-            partitions=[key.partition for key in keys],
-            positions=[committed.get(key.partition, 0) for key in keys],
-            as_far_as_known=True,
-        )
-        requests.append(SubRequest(request, committed))
-
-    def merge(answers: Answers[SubRequest, broker_pb2.ListOffsetsResponse]) -> dict[TopicPartition, Lag]:
-        found: dict[TopicPartition, Lag] = {}
-        for part, answer in answers:
-            if isinstance(answer, RaftmqError):
-                continue  # deleted meanwhile
-            for partition in answer.partitions:
-                first = max(part.about.get(partition.partition, 0), partition.log_start_offset)
-                appended_ms = (
-                    partition.position_appended_at.ToMilliseconds()
-                    if partition.HasField("position_appended_at")
-                    else now_ms
-                )
-                found[TopicPartition(part.request.topic_id, partition.partition)] = Lag(
-                    partition.high_watermark, max(0, partition.high_watermark - first), max(0, now_ms - appended_ms)
-                )
-        return found
-
-    lag_of: dict[TopicPartition, Lag] = await calls.fan_out(LIST_OFFSETS, FanOut(requests, merge, ASK_WITHIN_MS), own)
-    return lag_of
+    committed = {key: _committed(group, key) for key in wanted}
+    found = await _offsets(calls, committed, topics, context)
+    return {key: _lag(offsets, committed[key], _appended_ms(offsets), now_ms) for key, offsets in found.items()}
 
 
 INTERVAL_S = 5.0
@@ -112,7 +126,8 @@ SERIES_MAX = 1_000
 
 
 class LagWatch:
-    """``run`` until cancelled."""
+    """``run`` until cancelled. Each look asks once for the end of every partition, however many groups read it. When a
+    record was appended is asked once, for as long as a group stands before it: groups that rest cost no call."""
 
     def __init__(
         self, coordinator: Coordinator, calls: CallDispatcher, image: Callable[[], MetadataImage], clock: Clock
@@ -123,6 +138,8 @@ class LagWatch:
         self._calls = calls
         self._image = image
         self._clock = clock
+        self._appended_ms: dict[tuple[TopicPartition, int], int] = {}
+        """By partition and offset: of the first records that groups had yet to read, at the last look."""
 
     async def run(self) -> None:
         while True:
@@ -131,16 +148,55 @@ class LagWatch:
 
     async def look(self) -> None:
         """Once."""
+        groups = self._coordinator.led_groups()
+        topics = topics_by_id(self._image()) if groups else {}
+        readers = self._readers(groups, topics)
+        ends = await self._ask({key: OFFSET_MAX for _, committed in readers for key in committed}, topics)
         found: list[tuple[str, str, int, Lag]] = []
-        for group in self._coordinator.led_groups():
-            topics = topics_by_id(self._image())
-            wanted = [key for key in group_partitions(group, topics) if not has_left(group, topics[key.topic_id])]
-            listed = wanted[: SERIES_MAX - len(found)]
-            # One group after the other: waiting for a leader would delay the metrics of all groups.
-            context = CallContext.starting(LAG_LIMIT_MS, NODE, patient=False)
-            lag_of = await lags(self._calls, group, listed, topics, self._clock.wall_ms(), context)
-            found += [(group.name, topics[key.topic_id].name, key.partition, lag_of[key]) for key in sorted(lag_of)]
+        before, self._appended_ms = self._appended_ms, {}
+        for name, committed in readers:
+            firsts = {key: max(offset, ends[key].log_start_offset) for key, offset in committed.items() if key in ends}
+            behind = {key: first for key, first in firsts.items() if first < ends[key].high_watermark}
+            unknown = {key: first for key, first in behind.items() if (key, first) not in before}
+            for key, offsets in (await self._ask(unknown, topics)).items():
+                if (appended_ms := _appended_ms(offsets)) is not None:
+                    before[key, unknown[key]] = appended_ms
+            self._appended_ms.update((place, before[place]) for place in behind.items() if place in before)
+            now_ms = self._clock.wall_ms()
+            found += [
+                (
+                    name,
+                    topics[key.topic_id].name,
+                    key.partition,
+                    _lag(ends[key], first, before.get((key, first)), now_ms),
+                )
+                for key, first in firsts.items()
+            ]
         self.known = found
+
+    @staticmethod
+    def _readers(
+        groups: Iterable[ConsumerGroup], topics: Mapping[int, TopicRecord]
+    ) -> list[tuple[str, dict[TopicPartition, int]]]:
+        """The groups' names, and their committed offsets in the partitions that have metrics."""
+        readers, left = [], SERIES_MAX
+        for group in groups:
+            if not left:
+                break
+            wanted = [key for key in group_partitions(group, topics) if not has_left(group, topics[key.topic_id])][
+                :left
+            ]
+            readers.append((group.name, {key: _committed(group, key) for key in wanted}))
+            left -= len(wanted)
+        return readers
+
+    async def _ask(
+        self, positions: Mapping[TopicPartition, int], topics: Mapping[int, TopicRecord]
+    ) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
+        """Waits for no leader: that would delay the metrics of all groups."""
+        if not positions:
+            return {}
+        return await _offsets(self._calls, positions, topics, CallContext.starting(LAG_LIMIT_MS, NODE, patient=False))
 
 
 class GroupAdminService:

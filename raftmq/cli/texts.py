@@ -128,8 +128,10 @@ class Lines:
         self._codec = ""
         self._head = b""
         """Bytes that came before the encoding was known."""
-        self._rest = b""
+        self._rest = bytearray()
         """Bytes of the line that has not ended yet, in UTF-8."""
+        self._searched = 0
+        """So many bytes of the first line have no line end."""
         self._end: bytes | None = b"\n" if reading.exact or not reading.is_text else None
         """Bytes that end each line; None: the first line decides."""
         self._drops_cr: bool | None = False if reading.exact or reading.is_text else None
@@ -158,7 +160,7 @@ class Lines:
         if self._rest:
             if self._number == 0 and not self._reading.is_text and not self._reading.exact:
                 self._report_lone_cr()
-            yield self._finished([self._rest], final=True)
+            yield self._finished([bytes(self._rest)], final=True)
 
     # -- encoding ----------------------------------------------------------------------------------------------------
 
@@ -227,14 +229,18 @@ class Lines:
 
     def _cut(self, chunk: bytes, *, final: bool) -> Iterator[list[bytes]]:
         chunk, fault = self._decoded(chunk, final=final)
-        text = self._rest + chunk
+        searched = len(self._rest)
+        self._rest += chunk  # only what is new is looked at: a long line comes in many chunks
         if self._end is None:
-            searched = len(self._rest.rstrip(b"\r"))
-            self._end = _line_end(text, searched, final=final or fault is not None)
+            self._end = _line_end(self._rest, self._searched, final=final or fault is not None)
+            if kept := chunk.rstrip(b"\r"):
+                self._searched = searched + len(kept)
+            searched = 0
             if self._end == b"\r":
                 self._note("its lines end in CR, as on old Macs")
-        *lines, self._rest = text.split(self._end) if self._end else [text]
-        if lines:
+        if self._end and self._rest.find(self._end, searched) >= 0:
+            *lines, rest = bytes(self._rest).split(self._end)
+            self._rest = bytearray(rest)
             finished = self._finished(lines)
             self._number += len(lines)
             yield finished
@@ -283,7 +289,7 @@ def _is_text(head: bytes, codec: str, *, final: bool) -> bool | None:
     return False if final or len(head) > HEAD_BYTES_MAX else None
 
 
-def _line_end(text: bytes, searched: int, *, final: bool) -> bytes | None:
+def _line_end(text: bytearray, searched: int, *, final: bool) -> bytes | None:
     """Return the bytes that end the first line of JSON or CSV; None: the line has not ended yet. A CR alone ends it
     after a whole row, as on old Macs; else it belongs to a quoted field, or to the blanks of JSON. `searched`: so many
     bytes at the beginning are known to have no line end."""
@@ -292,7 +298,7 @@ def _line_end(text: bytes, searched: int, *, final: bool) -> bytes | None:
         return None
     if found[0] == b"\n" or text[found.end() : found.end() + 1] == b"\n":
         return b"\n"
-    return b"\r" if _is_whole(text[: found.start()]) else b"\n"
+    return b"\r" if _is_whole(bytes(text[: found.start()])) else b"\n"
 
 
 def _is_whole(row: bytes) -> bool:

@@ -470,7 +470,7 @@ class BlockingClient(WithTables):
         on_trimmed: Literal["error", "earliest"] = "error",
         isolation: Isolation = Isolation.COMMITTED,
         max_bytes: int = 1024 * 1024,
-        max_wait_ms: int = 1_000,
+        max_wait_ms: int = 30_000,
         prefetch_bytes: int = 4 * 1024 * 1024,
         unavailable_timeout_ms: int = 120_000,
         rack: str = "",

@@ -232,7 +232,7 @@ class Client(PublishingClient):
         on_trimmed: Literal["error", "earliest"] = "error",
         isolation: Isolation = Isolation.COMMITTED,
         max_bytes: int = 1024 * 1024,
-        max_wait_ms: int = 1_000,
+        max_wait_ms: int = 30_000,
         prefetch_bytes: int = 4 * 1024 * 1024,
         unavailable_timeout_ms: int = 120_000,
         rack: str = "",
@@ -261,7 +261,7 @@ class Client(PublishingClient):
         on_trimmed: Literal["error", "earliest"] = "error",
         isolation: Isolation = Isolation.COMMITTED,
         max_bytes: int = 1024 * 1024,
-        max_wait_ms: int = 1_000,
+        max_wait_ms: int = 30_000,
         prefetch_bytes: int = 4 * 1024 * 1024,
         unavailable_timeout_ms: int = 120_000,
         rack: str = "",
@@ -277,6 +277,7 @@ class Client(PublishingClient):
         on_trimmed: what happens when the wanted offset is below the log's start: "error" raises OffsetOutOfRange,
         "earliest" continues at the start (`Consumer.trimmed` counts the skipped records).
         max_bytes, max_wait_ms: limits of a fetch, at most 8 MiB and 60 s; over a slow connection a fetch is smaller.
+        Records end its wait at once, and only a partition that has had none for a second is waited for longer.
         prefetch_bytes: how much is fetched ahead for each partition; a soft limit.
         unavailable_timeout_ms: how long a partition may fail to answer before its last error is raised.
         rack: read each partition from a replica in this rack if that replica is in sync, else from its leader. The

@@ -7,6 +7,7 @@ import logging
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice, repeat
 from typing import Literal
@@ -36,6 +37,9 @@ _log = logging.getLogger(__name__)
 
 ANSWER_MARGIN_MS = 5_000
 """How much longer than the long poll itself the answer may take."""
+BUSY_WAIT_MS, SENTRY_WAIT_MS = 1_000, 4_000
+"""How long a fetch waits for records at most: after one that brought some; and where it is the one that keeps a
+connection from falling silent (``link.QUIET_S``). See ``PartitionFetcher._wait_ms``."""
 
 FIRST_BYTES = 256 * 1024
 LEAST_BYTES = 16 * 1024
@@ -49,7 +53,7 @@ class FetchSettings:
     """See `Client.topic_consumer`. Sizes in bytes, times in milliseconds. Raises InvalidArgument, naming the field."""
 
     max_bytes: int = 1024 * 1024
-    max_wait_ms: int = 1_000
+    max_wait_ms: int = 30_000
     isolation: Isolation = Isolation.COMMITTED
     prefetch_bytes: int = 4 * 1024 * 1024
     unavailable_timeout_ms: int = 120_000
@@ -126,6 +130,8 @@ class PartitionFetcher:
         """Bytes requested in the next fetch: as many as arrive quickly."""
         self._took_s = 0.0
         """How long the last fetch took."""
+        self._is_idle = False
+        """The last answer had nothing new."""
         self._on_change = on_change
         self._task: asyncio.Task[None] | None = None
 
@@ -210,20 +216,45 @@ class PartitionFetcher:
             any_replica=bool(self._settings.rack),
             topic_id=self._topic_id,
         )
-        request.max_wait.FromMilliseconds(self._settings.max_wait_ms)
         loop = asyncio.get_running_loop()
         began = loop.time()
-        answer = await self._router.to_partition(
-            self.topic,
-            self.partition,
-            lambda node: node.broker.Fetch,
-            request,
-            timeout_ms=self._settings.max_wait_ms + ANSWER_MARGIN_MS,
-            rack=self._settings.rack,
-            load=Load(received=self._ask_bytes),
-        )
+        with self._wait_ms() as wait_ms:
+            request.max_wait.FromMilliseconds(wait_ms)
+            answer = await self._router.to_partition(
+                self.topic,
+                self.partition,
+                lambda node: node.broker.Fetch,
+                request,
+                timeout_ms=wait_ms + ANSWER_MARGIN_MS,
+                rack=self._settings.rack,
+                load=Load(received=self._ask_bytes),
+            )
         self._took_s = loop.time() - began
+        self._is_idle = answer.next_offset == request.offset
         return answer
+
+    @contextmanager
+    def _wait_ms(self) -> Iterator[int]:
+        """How long the fetch in this block waits for records. They end it at once, however long that is: an answer
+        without any is only a sign of life, which costs the node as much as one with records. So of a client's fetches
+        that wait in vain for one topic at one node, one is answered every few seconds, and the others seldom.
+
+        A replica that follows does not notice while it waits that it is left behind, and is asked often."""
+        settings, sentries = self._settings, self._router.sentries
+        was_idle, self._is_idle = self._is_idle, False  # after a failure the partition is to be heard of soon
+        if not was_idle or settings.rack:
+            yield min(settings.max_wait_ms, BUSY_WAIT_MS)
+            return
+        most_ms = min(settings.max_wait_ms, max(BUSY_WAIT_MS, settings.unavailable_timeout_ms // 4))
+        post = self.topic, self._router.metadata.image.leader(self.topic, self.partition).node_id
+        if post in sentries:
+            yield most_ms
+            return
+        sentries.add(post)
+        try:
+            yield min(most_ms, SENTRY_WAIT_MS)
+        finally:
+            sentries.remove(post)
 
     def _adapt(self, size: int) -> None:
         """Adapt the size of the next fetch to an answer of `size` bytes. All partitions share the connection: if it is

@@ -282,6 +282,8 @@ class Router:
     def __init__(self, metadata: MetadataCache, policy: RetryPolicy) -> None:
         self.metadata = metadata
         self.policy = policy
+        self.sentries: set[tuple[str, int | None]] = set()
+        """(topic, node) where a fetch waits that is answered within seconds: see ``PartitionFetcher``."""
 
     async def to_partition(
         self,

@@ -19,7 +19,7 @@ from raftmq.metadata.access import RulesSet
 from raftmq.metadata.checks import fits, present
 from raftmq.metadata.events import Event, OperationKind
 from raftmq.metadata.exchanges import ExchangeEvent, ExchangeRecord, Ways, replay_exchange, without_ways_to
-from raftmq.metadata.maps import SharedMap, with_changes, without
+from raftmq.metadata.maps import SharedMap, differences, with_changes, without
 from raftmq.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord, replay_queue_group
 from raftmq.metadata.quota import QuotaEvent, Quotas, replay_quota
 from raftmq.metadata.users import NO_USERS, UserEvent, Users, replay_user
@@ -214,6 +214,15 @@ class MetadataImage:
             return None
         topic = self.topics[found[0]]
         return topic, topic.partitions[found[1]]
+
+    def grown_since(self, before: MetadataImage) -> list[GroupId]:
+        """The partitions that were there `before`, of topics that have more partitions now."""
+        return [
+            partition.group
+            for old, topic in differences(before.topics, self.topics)
+            if old is not None and topic is not None and len(old.partitions) < len(topic.partitions)
+            for partition in old.partitions
+        ]
 
     def has_heard_of(self, topic_id: int) -> bool:
         """Whether the topic was created before this version. If it was and is not in `topics`, it has been deleted. If

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from enum import IntEnum
 from functools import partial
 from operator import attrgetter
@@ -123,6 +123,8 @@ class PartitionReader:
         self.traffic = Traffic()
         self._reader = reader
         self._clock = clock
+        self._waits: dict[asyncio.Timeout, GroupId] = {}
+        """Of calls that wait for records."""
 
     def _led(self, group_id: GroupId) -> Replica:
         return led(self.replicas, group_id)
@@ -290,15 +292,25 @@ class PartitionReader:
         the time is over. Raises NotLeader."""
         seen: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         number = self.replicas.barriers.watch(group, offset, partial(complete_future, seen), stable=stable)
+        wait = asyncio.timeout(wait_ms / 1000)
         try:
-            async with asyncio.timeout(wait_ms / 1000):
+            async with wait:
+                self._waits[wait] = group.id
                 if not await seen:
                     raise NotLeader("leadership of the partition was lost while waiting for records")
         except TimeoutError:
             return False
         finally:
+            del self._waits[wait]
             self.replicas.barriers.unwatch(group.id, number)
         return True
+
+    def end_waits(self, group_ids: Collection[GroupId]) -> None:
+        """Let fetches that wait in these partitions return. To be called when their topic has got more partitions:
+        readers learn that from an answer."""
+        for wait, group_id in self._waits.items() if group_ids else ():
+            if group_id in group_ids and not wait.expired():
+                wait.reschedule(asyncio.get_running_loop().time())
 
     def _bounds(self, group: Replica) -> OffsetBounds:
         machine, term = group.machine, group.node.term

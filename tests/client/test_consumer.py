@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from datetime import UTC, datetime, timedelta, timezone
 from typing import Any
 
@@ -12,7 +13,7 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client import Client, Consumer, NewRecord
+from raftmq.client import Client, Consumer, NewRecord, fetcher
 from raftmq.records.batch import gap_batch, make_batch
 from raftmq.v1 import types_pb2
 from tests.client.fake_broker import FakeCluster, FakePartition, Fault
@@ -164,6 +165,29 @@ async def test_it_waits_for_what_comes(cluster: FakeCluster, client: Client) -> 
         await cluster.called("Fetch", 1)
         fill(partition, batches=1)
         assert (await waiting).offset == 0
+
+
+async def test_of_those_who_wait_in_vain_at_a_node_one_is_answered_soon(
+    cluster: FakeCluster, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (partition,) = cluster.create("t")
+    monkeypatch.setattr(fetcher, "BUSY_WAIT_MS", 1)
+    waits_ms: list[int] = []
+    to_partition = client._router.to_partition
+
+    def noting(topic: str, number: int, select: Any, request: Any, **options: Any) -> Any:
+        if hasattr(request, "max_wait"):
+            waits_ms.append(request.max_wait.ToMilliseconds())
+        return to_partition(topic, number, select, request, **options)
+
+    monkeypatch.setattr(client._router, "to_partition", noting)
+    async with AsyncExitStack() as stack:
+        consumers = [await stack.enter_async_context(client.consumer("t", start="latest")) for _ in range(4)]
+        await cluster.called("Fetch", 8)
+        assert sorted(waits_ms)[:8] == [1, 1, 1, 1, 4_000, 30_000, 30_000, 30_000]
+        fill(partition, batches=1)
+        assert [(await anext(consumer)).offset for consumer in consumers] == [0] * 4
+    assert not client._router.sentries
 
 
 async def test_the_leader_moves_and_its_node_dies(cluster: FakeCluster, client: Client) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 
 import pytest
@@ -15,9 +16,10 @@ from raftmq.metadata import features
 from raftmq.metadata.events import ClusterVersionRaised
 from raftmq.metadata.image import TopicRecord
 from raftmq.metadata.topics import AlterTopic
-from raftmq.v1 import broker_pb2, types_pb2
+from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.broker.fakes import topic_record
 from tests.controller.nodes import Nodes, running
+from tests.controller.test_unused import ask
 
 
 def grow(cluster: Nodes, partitions: int, *, validate_only: bool = False) -> TopicRecord:
@@ -41,6 +43,21 @@ def test_new_partitions_are_led_when_the_call_returns() -> None:
         with pytest.raises(InvalidArgument):
             grow(cluster, 4)
         assert grow(cluster, 5) == topic
+
+
+def test_a_fetch_that_waits_tells_of_new_partitions_at_once() -> None:
+    with running() as cluster:
+        cluster.create_topic("orders", 1)
+        cluster.pass_time(2)
+
+        async def fetch_while_growing() -> int:
+            fetch = broker_pb2.FetchRequest(topic="orders", partition=0, offset=0, max_wait={"seconds": 40})
+            waiting = asyncio.ensure_future(ask(cluster, 2, "Broker/Fetch", fetch))
+            await asyncio.sleep(1)
+            await ask(cluster, 2, "Admin/AlterTopic", admin_pb2.AlterTopicRequest(name="orders", partitions=2))
+            return int((await waiting).header.topic_partitions)
+
+        assert cluster.do(2, fetch_while_growing(), seconds=2) == 2
 
 
 def test_nodes_that_cannot_read_it_are_not_sent_it() -> None:
