@@ -179,7 +179,7 @@ class NodeCore(ReplicaEvents):
         self._queue_maintenance = QueueMaintenance(
             self.queues, self.replicas, self._queue_groups, self._partitions_with_queues, limits.queue_held_bytes
         )
-        forward = Forwarder(self._forward).own
+        forward = self.forward = Forwarder(self._forward).own
         self.controller = Controller(cluster, formation.cluster_id, self.host, forward)
         self._reconciler = Reconciler(self.replicas, self.controller.is_current)
         me = registration(config, self.me, store.identity.boot_count)
@@ -422,6 +422,7 @@ class NodeCore(ReplicaEvents):
 
     def leadership_began(self, group: Replica) -> None:
         self.elections.won += 1
+        self._queue_maintenance.leadership_began(group)
         _log.info("leadership began", group=group.id, term=group.node.term)
 
     def leadership_ended(self, group: Replica) -> None:
@@ -456,6 +457,7 @@ class NodeCore(ReplicaEvents):
             grown = image.grown_since(self._image)
             self.queues.end_waits(grown)
             self.host.end_waits(set(grown))
+            self._queue_maintenance.follow(self._image, image)
             self._adopt(image)
             if are_rules_new and self.calls.authorizer is not None:
                 self.calls.authorizer.rules_changed()

@@ -1339,7 +1339,9 @@ class GetServerInfoResponse(_message.Message):
     9: DeleteRecords, more partitions by AlterTopic, `ResponseHeader.topic_partitions`,
     `CommitOffsetsRequest.rewind`, DropParked, the service Monitoring. 10: Balance, `Operation.plan`, Logout.
     11: the service Transactions, `transaction` of requests, `isolation` of reads, topics that keep the newest of each key.
-    12: CreateTopics, topics with their queue groups, topics that end when unused, labels of exchanges and bindings.
+    12: CreateTopics, topics with their queue groups, topics that end when unused, labels of exchanges and bindings;
+    Purge, `ReceiveRequest.leave`, `ReceiveResponse.ready`, `ReleaseRequest.undelivered`, the settings of queue groups
+    from `depth_counts_leased` on.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int
