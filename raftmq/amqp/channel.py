@@ -32,7 +32,7 @@ METHOD_S = 60.0
 FRAME_BYTES = 100
 """What a frame that waits takes in memory beside its payload."""
 _ACK, _CLOSE, _CLOSE_OK = (methods.METHODS[name].code for name in ("basic.ack", "channel.close", "channel.close_ok"))
-_ACK_FIELDS = struct.Struct(">4xQB")
+_ACK_BYTES = 13
 _COUNT_MAX = 2**32 - 1
 _LINE_ENDS = re.compile("[\r\n]")
 
@@ -85,10 +85,10 @@ class Channel:
         if code == PUBLISH:
             self.publishing.on_method(payload)
             return None
-        if code == _ACK and len(payload) == _ACK_FIELDS.size:
-            tag, bits = _ACK_FIELDS.unpack(payload)
-            self.consuming.settle(Verdict.ACK, tag, multiple=bits & 1)
+        if code == _ACK and len(payload) == _ACK_BYTES and not payload[-1]:
+            self.consuming.acknowledge(int.from_bytes(payload[4:-1], "big"))
             return None
+        self.consuming.pass_on()
         name, asked = methods.decode(payload)
         answer: Callable[[Any], Waiting] | None = getattr(self, f"_{name.replace('.', '_')}", None)
         if answer is None:

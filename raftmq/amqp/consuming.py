@@ -6,12 +6,14 @@ import asyncio
 import secrets
 import struct
 from collections import OrderedDict
-from collections.abc import Iterable
-from itertools import takewhile
+from collections.abc import Iterable, Sequence
+from itertools import groupby, takewhile
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any
 
 from raftmq.amqp import fields, methods, session
 from raftmq.amqp.declarations import Declared, consumer_priority, own_name
+from raftmq.amqp.envelopes import NO_ENVELOPE
 from raftmq.amqp.queue import Message, Queue, Verdict
 from raftmq.amqp.queues import REPLIES
 from raftmq.amqp.refusals import Code, Refusal, not_found, precondition_failed, thing
@@ -23,7 +25,9 @@ UNACKNOWLEDGED_MAX = 200_000
 """Of a channel that has set no limit."""
 CONSUMERS_MAX = 10_000
 """Of a channel."""
-_DELIVER = methods.METHODS["basic.deliver"].code
+BUSY_FROM = 16
+_DELIVER, _GET_OK = (methods.METHODS[name].code for name in ("basic.deliver", "basic.get_ok"))
+_QUEUE_AND_CONSUMER = itemgetter(0, 1)
 _TAG = struct.Struct(">Q?")
 _COUNTED = {Verdict.ACK: "acknowledged", Verdict.REQUEUE: "requeued", Verdict.REJECT: "rejected"}
 
@@ -38,22 +42,25 @@ class Consumer:
         self.is_exclusive: bool = asked.exclusive
         self.is_started = False
         """The client knows of it."""
-        self.left = consuming.prefetch or UNACKNOWLEDGED_MAX
-        """How many more messages it may have without a verdict."""
+        self.unsettled = 0
+        self.head = _DELIVER + fields.short(asked.tag)
+        """How the method of each of its messages begins."""
+        self._limit = consuming.prefetch or UNACKNOWLEDGED_MAX
         self._consuming = consuming
         self._no_ack: bool = asked.no_ack
-        self._head = _DELIVER + fields.short(asked.tag)
 
     def room(self) -> int:
         consuming = self._consuming
         if not self.is_started or not consuming.connection.takes_messages:
             return 0
         shared = consuming.limit - consuming.unsettled
-        return UNACKNOWLEDGED_MAX if self._no_ack and shared > 0 else min(self.left, shared)
+        return UNACKNOWLEDGED_MAX if self._no_ack and shared > 0 else min(self._limit - self.unsettled, shared)
 
-    def take(self, message: Message) -> None:
-        self.left -= not self._no_ack
-        self._consuming.deliver(self._head, b"", self.queue, self, message, no_ack=self._no_ack)
+    def is_busy(self) -> bool:
+        return self.unsettled >= max(BUSY_FROM, self.room())
+
+    def take(self, messages: Sequence[Message]) -> None:
+        self._consuming.deliver(self.queue, self, messages, no_ack=self._no_ack)
 
     def cancelled(self) -> None:
         self._consuming.cancelled(self)
@@ -74,13 +81,14 @@ class Consuming:
         self.unsettled = 0
         """Messages that count for it."""
         self.consumers: dict[str, Consumer] = {}
-        self.held: list[tuple[Verdict, list[tuple[int, Unacknowledged]]]] | None = None
+        self.held: list[tuple[Verdict, dict[int, Unacknowledged]]] | None = None
         """Verdicts that wait for the end of a transaction. None: the channel has none."""
         self.touched: dict[Queue, None] = {}
         """Queues that have got verdicts which may not be safe yet."""
         self._burying: dict[Queue, None] = {}
         """Those whose dead letters may still be on their way."""
         self._unacknowledged: OrderedDict[int, Unacknowledged] = OrderedDict()
+        self._acknowledged: list[Unacknowledged] = []
         self._tag = 0
         self._turn = 0
         self._is_feeding = False
@@ -176,55 +184,87 @@ class Consuming:
         if message is None:
             self._channel.send("basic.get_empty")
         elif self._channel.is_open and not self.connection.is_lost:
-            head, tail = methods.METHODS["basic.get_ok"].code, min(ready, 2**32 - 1).to_bytes(4, "big")
-            self.deliver(head, tail, queue, None, message, no_ack=asked.no_ack)
+            self.deliver(queue, None, [message], no_ack=asked.no_ack, ready=ready)
         else:
             queue.settle(Verdict.UNDELIVERED, [message])
 
     def deliver(
-        self, head: bytes, tail: bytes, queue: Queue, consumer: Consumer | None, message: Message, *, no_ack: bool
+        self, queue: Queue, consumer: Consumer | None, messages: Sequence[Message], *, no_ack: bool, ready: int = 0
     ) -> None:
-        """`head`, `tail`: what the method has before the delivery's tag, and behind its routing key."""
-        self._tag += 1
-        envelope = message.envelope
-        if message.deliveries and queue.declared.arguments.get("x-queue-type") == "quorum":
-            envelope = envelope.changed(headers={"x-delivery-count": message.deliveries})
-        method = b"".join((head, _TAG.pack(self._tag, message.deliveries > 0), envelope.route, tail))
-        self._channel.send_content(method, envelope.written, message.body)
-        self._counts["delivered"] += 1
+        """`consumer` None: as the answer to ``basic.get``, which tells how many are `ready`."""
+        head, tail = (_GET_OK, min(ready, 2**32 - 1).to_bytes(4, "big")) if consumer is None else (consumer.head, b"")
+        number, frame_bytes, pack, content = (
+            self._channel.number,
+            self.connection.frame_bytes,
+            _TAG.pack,
+            methods.content,
+        )
+        waiting, too_late, tag, frames = self._unacknowledged, self._too_late, self._tag, []
+        for message in messages:
+            tag += 1
+            envelope, deliveries = message.envelope, message.deliveries
+            if deliveries and queue.declared.arguments.get("x-queue-type") == "quorum":
+                envelope = envelope.changed(headers={"x-delivery-count": deliveries})
+            method = b"".join((head, pack(tag, deliveries > 0), envelope.route, tail))
+            frames.append(content(number, method, envelope.written, message.body, frame_bytes))
+            if not no_ack:
+                waiting[tag], message.too_late = (queue, consumer, message), too_late
+            if not queue.keeps_content:
+                message.envelope, message.body = NO_ENVELOPE, b""
+        self._tag = tag
+        self._counts["delivered"] += len(messages)
         if no_ack:
             self.touched[queue] = None
-            queue.settle(Verdict.ACK, (message,))
+            queue.settle(Verdict.ACK, messages)
+        elif consumer is not None:
+            consumer.unsettled += len(messages)
+            self.unsettled += len(messages)
+        self.connection.write_message(b"".join(frames))
+
+    def acknowledge(self, tag: int) -> None:
+        """As ``settle``, for the frame that comes most: those that have come together are passed on together."""
+        if self.held is not None or (found := self._unacknowledged.pop(tag, None)) is None:
+            self.settle(Verdict.ACK, tag, multiple=False)
             return
-        queue.delivered(message)
-        self._unacknowledged[self._tag] = queue, consumer, message
-        self.unsettled += consumer is not None
+        if not self._acknowledged:
+            asyncio.get_running_loop().call_soon(self.pass_on)
+        self._acknowledged.append(found)
+
+    def pass_on(self) -> None:
+        """To be called before any other frame is looked at."""
+        if self._acknowledged:
+            acknowledged, self._acknowledged = self._acknowledged, []
+            self._settle(Verdict.ACK, acknowledged)
 
     def settle(self, verdict: Verdict, tag: int, *, multiple: bool) -> None:
         waiting = self._unacknowledged
         if tag not in waiting and (tag or not multiple):
             raise precondition_failed(f"unknown delivery tag {tag}")
         tags = list(takewhile(lambda one: one <= tag, waiting) if tag else waiting) if multiple else (tag,)
-        settled = [(one, waiting.pop(one)) for one in tags]
+        settled = {one: waiting.pop(one) for one in tags}
         if self.held is None:
-            self._settle(verdict, settled)
+            self._settle(verdict, settled.values())
         else:
             self.held.append((verdict, settled))
 
-    def _settle(self, verdict: Verdict, settled: Iterable[tuple[int, Unacknowledged]]) -> None:
-        by_queue: dict[Queue, list[Message]] = {}
-        for _, (queue, consumer, message) in settled:
-            by_queue.setdefault(queue, []).append(message)
+    def _settle(self, verdict: Verdict, settled: Iterable[Unacknowledged]) -> None:
+        for (queue, consumer), run in groupby(settled, _QUEUE_AND_CONSUMER):
+            messages = [message for _, _, message in run]
             if consumer is not None:
-                consumer.left += 1
-                self.unsettled -= 1
-        for queue, messages in by_queue.items():
+                consumer.unsettled -= len(messages)
+                self.unsettled -= len(messages)
             self._counts[_COUNTED[verdict]] += len(messages)
             self.touched[queue] = None
             if verdict is Verdict.REJECT and "x-dead-letter-exchange" in queue.declared.arguments:
                 self._burying[queue] = None
             queue.settle(verdict, messages)
         self.feed_soon()
+
+    def _too_late(self) -> None:
+        """No later answer may say that all acknowledgements are safe. Clients connect again by themselves."""
+        self.connection.refuse(
+            Refusal(Code.CONNECTION_FORCED, "an acknowledgement came too late: the message comes again")
+        )
 
     def feed_soon(self) -> None:
         """Once for all frames that have come together."""
@@ -261,11 +301,11 @@ class Consuming:
         assert self.held is not None
         held, self.held = self.held, []
         for verdict, settled in held:
-            self._settle(verdict, settled)
+            self._settle(verdict, settled.values())
 
     def roll_back(self) -> None:
         if self.held:
-            restored = [entry for _, settled in self.held for entry in settled]
+            restored = [entry for _, settled in self.held for entry in settled.items()]
             self._unacknowledged = OrderedDict(
                 sorted([*self._unacknowledged.items(), *restored], key=lambda one: one[0])
             )
@@ -273,9 +313,10 @@ class Consuming:
 
     def requeue_all(self) -> None:
         waiting, self._unacknowledged = self._unacknowledged, OrderedDict()
-        self._settle(Verdict.REQUEUE, waiting.items())
+        self._settle(Verdict.REQUEUE, waiting.values())
 
     def end(self) -> None:
+        self.pass_on()
         queues = [consumer.queue for consumer in self.consumers.values()]
         while self.consumers:
             self._remove(next(reversed(self.consumers.values())))

@@ -7,7 +7,7 @@ sends the same envelope again and again: then it is the same object, and nothing
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import cached_property
+from functools import lru_cache
 from typing import Any
 
 from raftmq.amqp import fields
@@ -22,6 +22,8 @@ _PROPERTIES = (
 )  # fmt: skip
 """Name, and the bytes of a number. The flags before them say which are there, from the highest bit down."""
 _FLAGGED = tuple((0x8000 >> position, name, size) for position, (name, size) in enumerate(_PROPERTIES))
+SMALL_BYTES = 2_048
+"""Up to so many, what was read is worth remembering."""
 TTL_MS_MAX = 10 * 365 * 86_400_000
 """As RabbitMQ's."""
 
@@ -29,20 +31,37 @@ Properties = dict[str, bytes]
 """Those that are there, each without its length."""
 
 
+@lru_cache(256)
+def _present(flags: int) -> tuple[tuple[str, int], ...]:
+    return tuple((name, size) for flag, name, size in _FLAGGED if flags & flag)
+
+
 def read_properties(written: bytes) -> Properties:
     """Raises Refusal."""
     flags, at = int.from_bytes(written[:2], "big"), 2
     found: Properties = {}
-    for flag, name, size in _FLAGGED:
-        if not flags & flag:
-            continue
-        if size > 0:
-            found[name], at = written[at : at + size], at + size
-        else:
-            found[name], at = (fields.read_short if size == _SHORT else fields.read_long)(written, at)
+    for name, size in _present(flags):
+        if size == _SHORT:
+            at, size = at + 1, written[at] if at < len(written) else 0
+        elif size == _TABLE:
+            at, size = at + 4, int.from_bytes(written[at : at + 4], "big")
+        found[name] = written[at : (at := at + size)]
     if at != len(written) or flags & 3:
         raise malformed("the properties of a message are not what their flags say")
     return found
+
+
+@lru_cache(256)
+def small_table(table: bytes) -> Table:
+    """Messages that differ in their ids often have the same headers."""
+    return fields.table_of(table)
+
+
+def _ttl_ms(expiration: bytes) -> int:
+    if not expiration.isdigit() or int(expiration) > TTL_MS_MAX:
+        shown = expiration.decode(errors="replace")
+        raise precondition_failed(f"invalid expiration '{shown}': milliseconds, from 0 to {TTL_MS_MAX}")
+    return int(expiration)
 
 
 def write_properties(properties: Mapping[str, bytes]) -> bytes:
@@ -59,13 +78,20 @@ def route_of(exchange: str | bytes, key: str | bytes) -> bytes:
 
 
 class Envelope:
-    """`route`: exchange and routing key, `written`: the properties; both as on the wire. Whatever looks into them
-    raises Refusal where they are malformed, unless ``check`` has passed."""
+    """`route`: exchange and routing key, `written`: the properties; both as on the wire. Raises Refusal unless all
+    of them can be read."""
+
+    __slots__ = ("as_record", "headers", "priority", "properties", "route", "size", "ttl_ms", "written")
 
     def __init__(self, route: bytes, written: bytes) -> None:
         self.route = route
         self.written = written
         self.size = len(route) + len(written)
+        self.properties = found = read_properties(written)
+        table = found.get("headers", b"")
+        self.headers: Mapping[str, Any] = small_table(table) if len(table) <= SMALL_BYTES else fields.table_of(table)
+        self.priority = found["priority"][0] if "priority" in found else 0
+        self.ttl_ms = _ttl_ms(found["expiration"]) if "expiration" in found else None
         self.as_record: bytes | None = None
         """Belongs to ``records``."""
 
@@ -91,33 +117,6 @@ class Envelope:
     def key(self) -> str:
         return self.raw_key.decode(errors="replace")
 
-    @cached_property
-    def properties(self) -> Properties:
-        return read_properties(self.written)
-
-    @cached_property
-    def headers(self) -> Table:
-        return fields.table_of(self.properties.get("headers", b""))
-
-    @cached_property
-    def priority(self) -> int:
-        return self.properties.get("priority", b"\0")[0]
-
-    @cached_property
-    def ttl_ms(self) -> int | None:
-        """The property `expiration`."""
-        text = self.properties.get("expiration")
-        if text is None:
-            return None
-        if not text.isdigit() or int(text) > TTL_MS_MAX:
-            shown = text.decode(errors="replace")
-            raise precondition_failed(f"invalid expiration '{shown}': milliseconds, from 0 to {TTL_MS_MAX}")
-        return int(text)
-
-    def check(self) -> None:
-        """Raises Refusal unless all of it can be read."""
-        _ = self.headers, self.ttl_ms
-
     def further_keys(self, *names: str) -> list[str]:
         """The routing keys in headers of these names: CC and BCC."""
         lists = [self.headers.get(name, []) for name in names]
@@ -140,3 +139,6 @@ class Envelope:
             wanted["headers"] = fields.joined(entries)
         kept = {name: value for name, value in wanted.items() if value is not None}
         return Envelope(route or self.route, write_properties(kept))
+
+
+NO_ENVELOPE = Envelope(route_of("", ""), write_properties({}))

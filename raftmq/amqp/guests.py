@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Sequence
 from contextlib import suppress
 
 from raftmq.amqp.declarations import LEASE_MS
-from raftmq.amqp.envelopes import Envelope
+from raftmq.amqp.envelopes import NO_ENVELOPE, Envelope
 from raftmq.amqp.memory_queue import MemoryQueue
 from raftmq.amqp.outbox import BATCH_BYTES
 from raftmq.amqp.parts import Parts
@@ -47,13 +48,17 @@ class _Guest:
     def room(self) -> int:
         return self._room if self._room_bytes > 0 else 0
 
-    def take(self, message: Message) -> None:
-        self._numbers += 1
-        message.token = self.name + self._numbers.to_bytes(8, "big")
-        self.held[message.token] = message
-        self._taken.append(message)
-        self._room -= 1
-        self._room_bytes -= message.envelope.size + len(message.body)
+    def is_busy(self) -> bool:
+        return False
+
+    def take(self, messages: Sequence[Message]) -> None:
+        for message in messages:
+            self._numbers += 1
+            message.token = self.name + self._numbers.to_bytes(8, "big")
+            self.held[message.token] = message
+            self._room_bytes -= message.envelope.size + len(message.body)
+        self._taken += messages
+        self._room -= len(messages)
         self._answered.set()
 
     def cancelled(self) -> None:
@@ -68,7 +73,7 @@ class _Guest:
             return [message for message in taken if message.token in self.held]
         if not wait_ms:
             if (message := (await self.queue.get())[0]) is not None:
-                self.take(message)
+                self.take([message])
             return taken
         self._answered.set()
         answered = self._answered = asyncio.Event()
@@ -108,7 +113,7 @@ class Guests:
         if self._parts.is_memory_full:
             raise MemoryPressure(f"the queues in the memory of node {self._parts.cluster.node_id} are full")
         response = amqp_pb2.PutMessagesResponse()
-        envelope, whole = Envelope(b"", b""), None
+        envelope, whole = NO_ENVELOPE, None
         for position, message in enumerate(amqp_pb2.PutMessagesRequest.FromString(data).messages):
             if message.envelope != whole:
                 whole = message.envelope

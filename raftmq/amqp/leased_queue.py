@@ -21,7 +21,6 @@ from typing import Protocol, TypeVar
 import structlog
 
 from raftmq.amqp.declarations import LEASE_MS, Declared
-from raftmq.amqp.envelopes import Envelope
 from raftmq.amqp.parts import PAUSE_S, Parts, Progress
 from raftmq.amqp.queue import Message, Queue, Taker, Verdict
 from raftmq.errors import NotFound, RaftmqError
@@ -38,7 +37,7 @@ SURPLUS_S = 0.2
 """
 PAUSE_MAX_S = 1.0
 BURIAL_S = 1.0
-_SENT = Envelope(b"\0\0", b"\0\0")
+GATHER_S = 0.01
 
 
 class Source(Protocol):
@@ -80,6 +79,8 @@ class _Lease:
 
 
 class LeasedQueue(Queue):
+    keeps_content = False
+
     def __init__(
         self, parts: Parts, key: str, declared: Declared, changed: Callable[[Queue], None], source: Source
     ) -> None:
@@ -95,6 +96,7 @@ class LeasedQueue(Queue):
         """How far that has to come for all messages to be back that were put back."""
         self._is_waiting = False
         self._wanted = asyncio.Event()
+        self._gathering: tuple[asyncio.Event, asyncio.TimerHandle] | None = None
         self._pulling: asyncio.Task[None] | None = None
         self._leaving: asyncio.Task[None] | None = None
         self._settling: asyncio.Task[None] | None = None
@@ -107,7 +109,10 @@ class LeasedQueue(Queue):
 
     def feed(self) -> None:
         while self._surplus and (taker := self.consumers.next()) is not None:
-            taker.take(self._surplus.popleft())
+            count = min(len(self._surplus), taker.room() if len(self.consumers) == 1 else 1)
+            taker.take([self._surplus.popleft() for _ in range(count)])
+        if self._gathering is not None and not self._are_all_busy():
+            self._go_on()
         self._wanted.set()
         if self._pulling is None and self.consumers:
             self._pulling = self._parts.spawn(self._pull())
@@ -118,10 +123,12 @@ class LeasedQueue(Queue):
                 self._wanted.clear()
                 if self._settled.ended < self._returned:  # they come before the next ones
                     await self._settled.reached(self._returned)
-                elif self._surplus or not (room := self.consumers.room(RECEIVE_MAX)):
+                elif self._surplus or not self.consumers.room(1):
                     await self._wait_for_room()
                 else:
-                    await self._receive(room)
+                    await self._gathered()
+                    if self._settled.ended >= self._returned and (room := self.consumers.room(RECEIVE_MAX)):
+                        await self._receive(room)
         except RaftmqError as error:
             if not isinstance(error, NotFound):
                 _log.warning("amqp consumers cancelled", queue=self.key, reason=error.reason, detail=error.message)
@@ -129,6 +136,23 @@ class LeasedQueue(Queue):
         finally:
             self._pulling = None
             self._give_back()
+
+    def _are_all_busy(self) -> bool:
+        return bool(self.consumers) and all(taker.is_busy() for taker in self.consumers)
+
+    async def _gathered(self) -> None:
+        """Acknowledgements come one by one, and a call costs the nodes as much as a hundred messages in it. So while no
+        consumer would notice, both kinds of calls wait for more, and then leave together."""
+        if self._gathering is None and self._are_all_busy():
+            self._gathering = asyncio.Event(), asyncio.get_running_loop().call_later(GATHER_S, self._go_on)
+        if self._gathering is not None:
+            await self._gathering[0].wait()
+
+    def _go_on(self) -> None:
+        if self._gathering is not None:
+            (gathered, timer), self._gathering = self._gathering, None
+            timer.cancel()
+            gathered.set()
 
     async def _wait_for_room(self) -> None:
         try:
@@ -173,9 +197,6 @@ class LeasedQueue(Queue):
             self._extending = self._extending or self._parts.spawn(self._extend())
         return messages
 
-    def delivered(self, message: Message) -> None:
-        message.envelope, message.body = _SENT, b""  # the source has them
-
     def _give_back(self) -> None:
         if self._surplus:
             surplus, self._surplus = self._surplus, deque()
@@ -183,6 +204,7 @@ class LeasedQueue(Queue):
 
     def remove(self, taker: Taker) -> None:
         super().remove(taker)
+        self._go_on()
         self._wanted.set()
         if not self.consumers and not self.is_gone:
             self._leaving = self._leaving or self._parts.spawn(self._leave())
@@ -213,6 +235,7 @@ class LeasedQueue(Queue):
     async def _settle_all(self) -> None:
         try:
             while self._verdicts:
+                await self._gathered()
                 verdicts, self._verdicts, begun = self._verdicts, {}, self._settled.begun
                 for verdict, messages in verdicts.items():
                     for at in range(0, len(messages), TOKENS_MAX):
@@ -229,6 +252,8 @@ class LeasedQueue(Queue):
             late = 0 if isinstance(error, NotFound) else len(tokens)
         if late and verdict is Verdict.ACK:
             self._parts.messages["acknowledged_late"] += late
+            for tell in dict.fromkeys(message.too_late for message in messages if message.too_late):
+                tell()
             if self._parts.is_news("late", self.key):
                 _log.warning("amqp acknowledgements came too late", queue=self.key, messages=late)
         for message in messages:
@@ -264,6 +289,7 @@ class LeasedQueue(Queue):
                     await asyncio.sleep(PAUSE_S / 10)
 
     async def _until_all_is_there(self) -> None:
+        self._go_on()
         await self.source.flush()
         if self._leaving is not None:
             await asyncio.wait({self._leaving})

@@ -102,7 +102,7 @@ class MemoryQueue(Queue):
         rank = -min(message.envelope.priority, self._priority_max)
         message.place = _Place(rank, self._numbers, asyncio.get_running_loop().time() + ttl_ms / 1000)
         if not self._ready and (taker := self.consumers.next()) is not None:
-            taker.take(message)  # also with a time to live of 0, which means "at once or never"
+            taker.take([message])  # also with a time to live of 0, which means "at once or never"
             return
         self._push(message)
         self.feed()
@@ -124,7 +124,7 @@ class MemoryQueue(Queue):
     def feed(self) -> None:
         self._expire()
         while self._ready and (taker := self.consumers.next()) is not None:
-            taker.take(self._pop())
+            taker.take([self._pop()])
             self._expire()
         while not self._rejects and (len(self._ready) > self._length_max or self._ready_bytes > self._bytes_max):
             self._die(self._pop(), "maxlen")

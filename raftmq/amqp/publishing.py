@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.amqp import methods, session
 from raftmq.amqp.declarations import own_name
-from raftmq.amqp.envelopes import Envelope
+from raftmq.amqp.envelopes import NO_ENVELOPE, Envelope
 from raftmq.amqp.parts import PAUSE_S, Progress
 from raftmq.amqp.queue import MESSAGE_BYTES, Receipt
 from raftmq.amqp.queues import REPLIES
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 PUBLISH = methods.METHODS["basic.publish"].code
 _REPLIES = REPLIES.encode()
 _MANDATORY = 1
-_NOTHING = Envelope(b"", b"")
 LARGE_BYTES = 64 * 1024
 """Of a larger message it is asked before its body comes whether it may be published."""
 Waiting = Awaitable[None] | None
@@ -53,7 +52,7 @@ class Publishing:
         self._size = 0
         """What the message that arrives takes of the node's memory."""
         self._body: list[bytes] = []
-        self._envelope: Envelope = _NOTHING
+        self._envelope: Envelope = NO_ENVELOPE
         self._is_mandatory = False
         self._keys: Sequence[str] = ()
         """Its further routing keys."""
@@ -97,7 +96,6 @@ class Publishing:
         key_at = 7 + method[6]
         end = key_at + 1 + method[key_at]
         envelope = Envelope(method[6:end], written)
-        envelope.check()
         if envelope.route != self._envelope.route or self._keys:
             self._allowed_in = -1
         self._is_mandatory, self._keys = bool(method[end] & _MANDATORY), ()

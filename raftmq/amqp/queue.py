@@ -40,6 +40,8 @@ class Message:
     """By which whoever has leased it knows it."""
     place: Any = None
     """Belongs to its queue."""
+    too_late: Callable[[], None] | None = None
+    """Called if its acknowledgement has not counted."""
 
 
 class Receipt:
@@ -80,7 +82,10 @@ class Taker(Protocol):
     def room(self) -> int:
         """How many messages it takes now."""
 
-    def take(self, message: Message) -> None: ...
+    def is_busy(self) -> bool:
+        """Whether it has so many messages that it does not miss the next ones for a moment."""
+
+    def take(self, messages: Sequence[Message]) -> None: ...
 
     def cancelled(self) -> None:
         """Its queue is gone."""
@@ -143,6 +148,9 @@ ELSEWHERE = object()
 class Queue(ABC):
     """A queue, to the channels of this node. Coroutines raise RaftmqError."""
 
+    keeps_content = True
+    """False: what was sent to a client can be had again from elsewhere, and need not stay in memory."""
+
     def __init__(self, key: str, declared: Declared, changed: Callable[[Queue], None]) -> None:
         """`key`: its ``own_name``. `changed`: called when a consumer has come or gone."""
         self.key = key
@@ -179,9 +187,6 @@ class Queue(ABC):
 
     @abstractmethod
     def settle(self, verdict: Verdict, messages: Sequence[Message]) -> None: ...
-
-    def delivered(self, message: Message) -> None:  # noqa: B027
-        """`message` was sent to a client, and waits for its verdict."""
 
     async def until_buried(self) -> None:  # noqa: B027
         """Return when its dead letters have left, or have had their time to. Raises nothing."""

@@ -10,12 +10,13 @@ Anybody who may write to a topic may write a header "amqp". One that cannot be r
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Mapping
 from decimal import Decimal
 from functools import lru_cache
+from typing import Any
 
 from raftmq.amqp import fields
-from raftmq.amqp.envelopes import Envelope, route_of, write_properties
+from raftmq.amqp.envelopes import SMALL_BYTES, Envelope, route_of, small_table, write_properties
 from raftmq.amqp.refusals import Refusal
 from raftmq.records.batch import (
     HEADER_NAME_BYTES_MAX,
@@ -38,8 +39,10 @@ READABLE = {
 """Properties, and the headers that have them. raftmq's own requests and replies go by the same."""
 PROPERTIES_BYTES_MAX = 128 * 1024 - 64
 """Properties are one frame, which cannot be larger than clients take."""
-CACHED_BYTES_MAX = 2_048
 _VALUE = bytes([types_pb2.Record.VALUE_FIELD_NUMBER << 3 | 2])
+_HEADER = bytes([types_pb2.Record.HEADERS_FIELD_NUMBER << 3 | 2])
+_HEADER_VALUE = bytes([types_pb2.Header.VALUE_FIELD_NUMBER << 3 | 2])
+_TIMESTAMP = bytes([types_pb2.Record.TIMESTAMP_MS_FIELD_NUMBER << 3])
 _RECORD = bytes([types_pb2.RecordSet.RECORDS_FIELD_NUMBER << 3 | 2])
 
 
@@ -59,28 +62,51 @@ def written_record(
 
 
 def _without_body(envelope: Envelope) -> bytes:
-    timestamp_ms = int.from_bytes(envelope.properties.get("timestamp", b""), "big") * 1000
-    record = types_pb2.Record(timestamp_ms=timestamp_ms if timestamp_ms <= TIMESTAMP_MAX_MS else 0)
-    add, whole = record.headers.add, envelope.whole
-    for at in range(0, len(whole), HEADER_VALUE_BYTES_MAX):
-        add(name=ENVELOPE, value=whole[at : at + HEADER_VALUE_BYTES_MAX])
-    for _, (name, value) in zip(range(RECORD_HEADERS_MAX - 16), _readable(envelope), strict=False):
-        add(name=name, value=value)
-    return record.SerializeToString()
+    whole, properties = envelope.whole, envelope.properties
+    parts = [
+        _header(_ENVELOPE, whole[at : at + HEADER_VALUE_BYTES_MAX])
+        for at in range(0, len(whole), HEADER_VALUE_BYTES_MAX)
+    ]
+    parts.append(_header(_ROUTING_KEY, envelope.raw_key))
+    parts += [_header(_READABLE[name], value) for name, value in properties.items() if name in _READABLE]
+    if table := properties.get("headers"):
+        parts.append(_small_readable(table) if len(table) <= SMALL_BYTES else _readable(envelope.headers))
+    if 0 < (timestamp_ms := int.from_bytes(properties.get("timestamp", b""), "big") * 1000) <= TIMESTAMP_MAX_MS:
+        parts.append(_TIMESTAMP + varint(timestamp_ms))
+    return b"".join(parts)
 
 
-def _readable(envelope: Envelope) -> Iterator[tuple[str, bytes]]:
-    yield ROUTING_KEY, envelope.raw_key
-    for name, value in envelope.properties.items():
-        if name in READABLE:
-            yield READABLE[name], value
-    for name, value in envelope.headers.items():
+def _header(named: bytes, value: bytes) -> bytes:
+    """`named`: as ``_named`` makes it."""
+    length = varint(len(value))
+    return b"".join((_HEADER, varint(len(named) + len(length) + len(value)), named, length, value))
+
+
+@lru_cache(1_024)
+def _named(name: str) -> bytes:
+    """A serialised header, up to the length of its value."""
+    return types_pb2.Header(name=name).SerializeToString() + _HEADER_VALUE
+
+
+_ENVELOPE, _ROUTING_KEY = _named(ENVELOPE), _named(ROUTING_KEY)
+_READABLE = {name: _named(header) for name, header in READABLE.items()}
+
+
+def _readable(headers: Mapping[str, Any]) -> bytes:
+    parts = []
+    for name, value in headers.items():
         if isinstance(value, bool):
             value = b"true" if value else b"false"
         elif isinstance(value, str | int | float | Decimal):
             value = str(value).encode()
         if isinstance(value, bytes) and len(value) <= HEADER_VALUE_BYTES_MAX and _is_free(name):
-            yield name, value
+            parts.append(_header(_named(name), value))
+    return b"".join(parts[: RECORD_HEADERS_MAX - 16])
+
+
+@lru_cache(256)
+def _small_readable(table: bytes) -> bytes:
+    return _readable(small_table(table))
 
 
 def _is_free(name: str) -> bool:
@@ -92,7 +118,7 @@ def envelope_of(record: types_pb2.Record, queue: str) -> Envelope:
     headers = record.headers
     if headers and (first := headers[0]).name == ENVELOPE:
         whole = first.value
-        if len(whole) <= CACHED_BYTES_MAX:
+        if len(whole) <= SMALL_BYTES:
             envelope = _cached(whole)
         else:
             envelope = _checked(b"".join(header.value for header in headers if header.name == ENVELOPE))
@@ -103,11 +129,9 @@ def envelope_of(record: types_pb2.Record, queue: str) -> Envelope:
 
 def _checked(whole: bytes) -> Envelope | None:
     try:
-        envelope = Envelope.parse(whole)
-        envelope.check()
+        return Envelope.parse(whole)
     except Refusal:
         return None
-    return envelope
 
 
 _cached = lru_cache(256)(_checked)

@@ -123,16 +123,14 @@ def with_headers(table: dict) -> bytes:
 @settings(SEEDED, max_examples=300)
 @given(damaged(HEADERS.map(with_headers)))
 def test_properties_that_are_taken_can_be_stored_delivered_and_dead_lettered(properties: bytes) -> None:
-    envelope = Envelope(route_of("shop", b"\xff"), properties)
     try:
-        envelope.check()
+        envelope = Envelope(route_of("shop", b"\xff"), properties)
     except Refusal:
         return
     record = record_of(envelope, b"body")
     check_records([record])
     assert (envelope_of(record, "q").whole, record.value) == (envelope.whole, b"body")
     letter, _ = dead(envelope, "q", "expired", "graves", None)
-    letter.check()
     assert closes_circle(letter, "q")
 
 
@@ -170,7 +168,7 @@ def test_whatever_others_write_into_a_topic_is_a_message_that_clients_can_read(f
         *({"name": f"h{n}", "value": b"\xff" * 60_000} for n in range(large)),
     ]
     envelope = envelope_of(types_pb2.Record(headers=headers, key=b"k", priority=200, timestamp_ms=-1), "q")
-    envelope.check()
+    assert Envelope.parse(envelope.whole).headers == envelope.headers
     assert len(envelope.written) <= PROPERTIES_BYTES_MAX
 
 
