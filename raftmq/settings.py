@@ -314,6 +314,10 @@ class QueueSettings(_WithDepth):
         False, BOOL, since=11,
         help="Only one worker gets the messages of a partition; the others wait for their turn.",
     )  # fmt: skip
+    late_acks: bool = setting(
+        False, BOOL, since=11,
+        help="Whether an acknowledgement counts after its lease has ended, if no other worker has the message then.",
+    )  # fmt: skip
 
     @property
     def has_dead_letters(self) -> bool:

@@ -219,13 +219,18 @@ async def extend(
     target: Target,
     held: Held,
     lease_ms: Annotated[
-        int | None, typer.Option(min=LEASE_MS_MIN, max=LEASE_MS_MAX, help="From now on. Unset: as the group says.")
+        int | None, typer.Option(min=0, max=LEASE_MS_MAX, help="From now on. Unset: as the group says.")
     ] = None,
+    alone: Annotated[
+        bool, typer.Option("--alone", help="Not the others of their leases; and also for less long, down to 0.")
+    ] = False,
 ) -> None:
     """Hold messages for longer."""
+    if lease_ms is not None and lease_ms < LEASE_MS_MIN and not alone:
+        raise typer.BadParameter(f"is at least {LEASE_MS_MIN}, unless --alone", param_hint="--lease-ms")
     known = held.decoded()
     async with target.client() as client:
-        held.check(await client.queues.extend(held.name, held.group, known, lease_ms))
+        held.check(await client.queues.extend(held.name, held.group, known, lease_ms, alone=alone))
 
 
 def _line(message: QueueMessage, as_json: bool, *, with_token: bool) -> bytes:

@@ -38,6 +38,8 @@ class Lease:
     """Begin of the lease by the event loop's clock; never later than its begin at the broker."""
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop, repr=False)
     """The event loop of this clock. The program may read `left_ms` from a thread without an event loop."""
+    is_fixed: bool = False
+    """It is that of one message, whose end the program has set."""
 
     @property
     def left_ms(self) -> int:
@@ -101,6 +103,11 @@ class Leases:
         self._held[delivery] = None
         self._schedule(delivery.lease.due)
 
+    def watch(self, delivery: Delivery) -> None:
+        """The lease of a message is another one now: look at it when it is to be extended, or has ended."""
+        lease = delivery.lease
+        self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.due)
+
     def make_room(self, delivery: Delivery) -> None:
         """The program is done with the message: another may be fetched. Until it is settled its lease is extended."""
         if delivery.takes_room and delivery in self._held:
@@ -114,10 +121,13 @@ class Leases:
 
     def abandon(self, delivery: Delivery) -> bool:
         """The program has dropped the message without settling it. The message is released after the time of a lease:
-        if it were released sooner, this worker would get it again at once. False: the message was settled."""
+        if it were released sooner, this worker would get it again at once. False: the message was settled, or
+        the program has said when it is to come again."""
         if self._is_closed or delivery not in self._held:
             return False
         self.forget(delivery)
+        if delivery.lease.is_fixed:
+            return False
         delivery.abandoned = self._loop.time()
         self._abandoned[delivery] = None
         if len(self._abandoned) > ABANDONED_MAX:
@@ -171,11 +181,12 @@ class Leases:
         """Whether to extend the lease of a message. One whose lease has run out is no longer held by the worker."""
         lease, taken = delivery.lease, delivery.taken
         if taken is None or delivery.abandoned is not None:
-            return lease.length_ms > 0
-        if not lease.length_ms or (self._lease_ms is not None and not lease.left_ms):
+            return lease.length_ms > 0 and not lease.is_fixed
+        is_limited = lease.is_fixed or self._lease_ms is not None
+        if not lease.length_ms or (is_limited and not lease.left_ms):
             self.forget(delivery)
             return False
-        if self._lease_ms is not None:
+        if is_limited:
             self._schedule(lease.since + lease.length_ms / 1000)
             return False
         if (now - taken) * 1000 >= LONG_LEASES * lease.length_ms and not delivery.is_logged:

@@ -57,6 +57,7 @@ class QueueChanges(TypedDict, total=False):
     dead_letter_routing_key: str
     priority_turns: int
     single_active_worker: bool
+    late_acks: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -310,12 +311,13 @@ class Queues(ClientPart):
         tokens: Sequence[bytes],
         lease_ms: int | None = None,
         *,
+        alone: bool = False,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> SettledTokens:
         """Extend the leases of messages by their tokens, with all other messages of these leases: to `lease_ms` from
-        now; None: as the group's settings say."""
+        now; None: as the group's settings say. `alone`: as in `QueueMessage.extend`."""
         lease = None if lease_ms is None else to_duration(lease_ms)
-        request = checked(queue_pb2.ExtendRequest)(topic=topic, group=group, tokens=tokens, lease=lease)
+        request = checked(queue_pb2.ExtendRequest)(topic=topic, group=group, tokens=tokens, lease=lease, alone=alone)
         answer = await self._router.to_any(
             lambda node: node.queue.Extend, request, timeout_ms=timeout_ms, judge=may_retry_read
         )

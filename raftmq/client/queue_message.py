@@ -164,17 +164,33 @@ class QueueMessage:
         by; its first 128 bytes are kept. `error`: as in `retry`."""
         await self._settle(SettleKind.PARK, reason=reason, error=error)
 
-    async def extend(self, lease_ms: int | None = None) -> None:
+    async def extend(self, lease_ms: int | None = None, *, alone: bool = False) -> None:
         """Let the lease last for `lease_ms` from now, 100 ms to 12 h; None: as the group's settings say. This extends
-        the lease for all its messages: those that came in the same answer."""
-        if lease_ms is not None and not LEASE_MS_MIN <= lease_ms <= LEASE_MS_MAX:
-            raise InvalidArgument(f"{lease_ms} is not in {LEASE_MS_MIN} to {LEASE_MS_MAX}", field="lease_ms")
+        the lease for all its messages: those that came in the same answer.
+
+        `alone`: for this message only, and until exactly then, which may be sooner than before, down to 0. From then on
+        that holds for every call, and the worker does not extend its lease by itself."""
+        low = 0 if alone else LEASE_MS_MIN
+        if lease_ms is not None and not low <= lease_ms <= LEASE_MS_MAX:
+            raise InvalidArgument(f"{lease_ms} is not in {low} to {LEASE_MS_MAX}", field="lease_ms")
         check_loop("the message", self.delivery.lease.loop)
-        began = asyncio.get_running_loop().time()
-        left_ms, refused = await self._worker._settler(self.partition).extend([self.token], lease_ms)
+        began, before = asyncio.get_running_loop().time(), self.delivery.lease
+        alone = alone or before.is_fixed
+        if alone:  # before the call: it may shorten the lease, and fail all the same
+            surely_ms = min(before.left_ms, LEASE_MS_MIN if lease_ms is None else lease_ms)
+            self.delivery.lease = Lease(surely_ms, began, is_fixed=True)
+        try:
+            left_ms, refused = await self._worker._settler(self.partition).extend([self.token], lease_ms, alone=alone)
+        except RaftmqError as error:
+            if alone and error.outcome is Outcome.NOT_APPLIED:
+                self.delivery.lease = before
+                self._worker._leases.watch(self.delivery)
+            raise
         if refused:
             raise refused[0]
         self.delivery.lease.length_ms, self.delivery.lease.since = left_ms, began
+        if alone and not self.is_settled:
+            self._worker._leases.watch(self.delivery)
 
     async def _give_back(self) -> None:
         """Release the message, which the program has not seen: that counts as no delivery."""

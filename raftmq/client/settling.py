@@ -135,7 +135,9 @@ class Settler:
         self._pending.append(PendingSettle(_ACK, token, b"", answer))
         self._wake()
 
-    async def extend(self, tokens: Sequence[bytes], lease_ms: int | None) -> tuple[int, dict[int, RaftmqError]]:
+    async def extend(
+        self, tokens: Sequence[bytes], lease_ms: int | None, *, alone: bool = False
+    ) -> tuple[int, dict[int, RaftmqError]]:
         """Extend leases. Returns for how many milliseconds the shortest of them lasts from the time of the answer; and,
         by position, the errors of leases that were not extended. Raises the last error if no node answered."""
         request = checked(queue_pb2.ExtendRequest)(
@@ -143,6 +145,7 @@ class Settler:
             group=self._group,
             tokens=tokens,
             lease=None if lease_ms is None else to_duration(lease_ms, "lease_ms"),
+            alone=alone,
         )
         response, doubtful = await self._call(lambda node: node.queue.Extend, request)
         refused = {failure.position: _refusal(failure.error, doubtful) for failure in response.failures}

@@ -10,18 +10,19 @@ from raftmq.frozen import frozen
 from raftmq.ids import LogIndex, Offset
 from raftmq.internal.v1 import storage_pb2
 from raftmq.partition.message_ids import Window
+from raftmq.partition.queues.codec import command_from_proto, command_to_proto
 from raftmq.partition.queues.commands import (
     Configure,
     Drop,
     Enqueue,
+    Grant,
     QueueCommand,
     QueueOp,
     Reserve,
+    Retime,
     Routed,
     Settle,
     Sweep,
-    command_from_proto,
-    command_to_proto,
 )
 from raftmq.protobuf import from_message, to_fields
 from raftmq.records.state import PoisonEntry, parse_strictly
@@ -43,8 +44,8 @@ RESERVE_VERSION = 7
 FOLD_VERSION = 7
 """Of a fold. Leaders may propose it from cluster version ``metadata.features.COMPACTION`` on."""
 SWEEP_VERSION = 8
-"""Of what is asked of queue groups, where records are swept or released undelivered, or a group gets settings that came
-with that. From cluster version ``metadata.features.SWEEPS`` on."""
+"""Of what is asked of queue groups, where records are swept, released undelivered, granted in runs or given deadlines
+of their own, or a group gets settings that came with that. From ``metadata.features.SWEEPS`` on."""
 NEWEST_VERSION = SWEEP_VERSION
 
 
@@ -107,7 +108,9 @@ def version_of(command: PartitionCommand) -> int:
 
 def _version_of_op(op: QueueOp) -> int:
     match op:
-        case Sweep() | Settle(undelivered=True):
+        case Sweep() | Retime() | Settle(undelivered=True):
+            return SWEEP_VERSION
+        case Grant(run_max=run_max) if run_max:
             return SWEEP_VERSION
         case Configure(settings=settings) if settings.needs_sweeps:
             return SWEEP_VERSION

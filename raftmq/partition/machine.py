@@ -35,7 +35,8 @@ from raftmq.partition.producers import (
     joined,
     knows_end,
 )
-from raftmq.partition.queues.commands import QueueAnswer, QueueCommand, Reserve, Settle, read_settles
+from raftmq.partition.queues.codec import read_settles
+from raftmq.partition.queues.commands import QueueAnswer, QueueCommand, Reserve, Settle
 from raftmq.partition.queues.group import Now
 from raftmq.partition.queues.machine import Bounds, Queues
 from raftmq.partition.transactions import Aborted, Transactions

@@ -37,7 +37,8 @@ from raftmq.partition import commands
 from raftmq.partition.machine import PartitionMachine
 from raftmq.partition.message_ids import Overlay, Window
 from raftmq.partition.producers import Duplicate, LogPosition, joined, knows_end
-from raftmq.partition.queues.commands import Reserve, Settle, add_settles
+from raftmq.partition.queues.codec import add_settles
+from raftmq.partition.queues.commands import Reserve, Settle
 from raftmq.raft import errors as raft
 from raftmq.raft.types import EntryKind
 from raftmq.records.batch import (

@@ -62,7 +62,7 @@ WORTH_REACHING = (
     "dead letters of a message parked again",
     "messages swept as EXPIRED", "messages swept as OVERFLOWED", "messages swept as PURGED",
     "messages parked as EXPIRED", "messages parked as OVERFLOWED", "messages parked as TOO_MANY_DELIVERIES",
-    "messages given back unseen",
+    "messages given back unseen", "leases of single messages",
     "call QUEUE_FULL", "call OVERFLOW_DROPPED", "publication OVERFLOW_DROPPED", "records dropped for newer ones",
 )  # fmt: skip
 """States that a batch should come through; one that is never reached is a hole in the workload."""

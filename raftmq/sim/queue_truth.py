@@ -17,6 +17,7 @@ from raftmq.broker.queues.letter_copies import PREFIX
 from raftmq.ids import QueueId, Term
 from raftmq.partition import commands
 from raftmq.partition.machine import PartitionMachine
+from raftmq.partition.queues.codec import read_settles
 from raftmq.partition.queues.commands import (
     Cancel,
     Cause,
@@ -38,7 +39,6 @@ from raftmq.partition.queues.commands import (
     Status,
     Sweep,
     Swept,
-    read_settles,
 )
 from raftmq.partition.queues.group import QueueGroup
 from raftmq.partition.queues.ops import TOO_MANY_DELIVERIES, UNWORKED

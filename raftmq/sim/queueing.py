@@ -31,8 +31,8 @@ from raftmq.testkit.history import FOREIGN, Delivery, Outcome, Queue, Settlement
 SHARE = 0.22
 """Of all seeds: those with queues."""
 WORDS = (
-    ("ack", 58), ("retry", 12), ("release", 6), ("park", 4), ("extend", 6), ("late", 5), ("contradict", 5),
-    ("forget", 4),
+    ("ack", 52), ("retry", 12), ("release", 6), ("park", 4), ("extend", 6), ("late", 5), ("contradict", 5),
+    ("forget", 4), ("longer", 3), ("shorter", 3),
 )  # fmt: skip
 """What a worker does with a message, and how often of a hundred times."""
 TENDING = ("redrive", "redrive", "pause", "seek", "resume", "cancel", "peek")
@@ -287,6 +287,16 @@ class Worker:
                 await self._say(message, "extend")
                 await asyncio.sleep(self._task.rng.random() * self._plan.settings.lease_ms / 1000)
                 await self._say(message, "ack")
+            case "longer":
+                await self._say(message, "extend", alone_ms=2 * self._plan.settings.lease_ms)
+                await asyncio.sleep(self._task.rng.uniform(0.5, 2) * self._plan.settings.lease_ms / 1000)
+                await self._say(message, "ack")
+            case "shorter":
+                # For the history it may be given back from now on.
+                self._history.settlements.append(settlement(message, "release", self._now()))
+                await self._say(message, "extend", alone_ms=self._task.rng.choice((0, 10, 50)))
+                await asyncio.sleep(self._task.rng.random() * 0.05)
+                await self._say(message, "ack")
             case "contradict":
                 # Two settlements on one delivery, the first of them twice: the second word must not count.
                 first, second = self._task.rng.sample(("ack", "release", "retry", "park"), 2)
@@ -335,7 +345,8 @@ class Worker:
             )
         )  # fmt: skip
 
-    async def _say(self, message: QueueMessage, kind: str) -> None:
+    async def _say(self, message: QueueMessage, kind: str, alone_ms: int | None = None) -> None:
+        """`alone_ms`: of an extension that is for this message only."""
         if kind == "ack" and self._publisher.wants(message):
             assert self._worker is not None
             if await self._publisher.one(self._worker, message):
@@ -345,7 +356,7 @@ class Worker:
         self._history.settlements.append(said)
         counts = self._task.oracle.counts
         try:
-            await self._settle(message, kind, said)
+            await self._settle(message, kind, said, alone_ms)
         except RaftmqError as error:
             surely_not = error.outcome is Applied.NOT_APPLIED
             said.outcome = Outcome.FAIL if surely_not else Outcome.INFO
@@ -355,7 +366,7 @@ class Worker:
             counts[f"settlement {kind} taken"] += 1
         said.returned = self._now()
 
-    async def _settle(self, message: QueueMessage, kind: str, said: Settlement) -> None:
+    async def _settle(self, message: QueueMessage, kind: str, said: Settlement, alone_ms: int | None) -> None:
         rng = self._task.rng
         match kind:
             case "ack":
@@ -368,8 +379,9 @@ class Worker:
             case "park":
                 await message.park("planned")
             case _:
-                lease_ms = self._plan.settings.lease_ms
-                await message.extend(lease_ms)
+                lease_ms = self._plan.settings.lease_ms if alone_ms is None else alone_ms
+                await message.extend(lease_ms, alone=alone_ms is not None)
+                self._task.oracle.counts["leases of single messages"] += alone_ms is not None
                 if left_ms := message.lease_left_ms:  # 0 may be old: this process may have been stopped
                     said.until = self._now() + left_ms * 1000
 

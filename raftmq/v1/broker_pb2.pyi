@@ -1340,8 +1340,8 @@ class GetServerInfoResponse(_message.Message):
     `CommitOffsetsRequest.rewind`, DropParked, the service Monitoring. 10: Balance, `Operation.plan`, Logout.
     11: the service Transactions, `transaction` of requests, `isolation` of reads, topics that keep the newest of each key.
     12: CreateTopics, topics with their queue groups, topics that end when unused, labels of exchanges and bindings;
-    Purge, `ReceiveRequest.leave`, `ReceiveResponse.ready`, `ReleaseRequest.undelivered`, the settings of queue groups
-    from `depth_counts_leased` on.
+    Purge, `leave`, `key_run_max` and `fill` of ReceiveRequest, `ReceiveResponse.ready`, `ReleaseRequest.undelivered`,
+    `ExtendRequest.alone`, the settings of queue groups from `depth_counts_leased` on.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

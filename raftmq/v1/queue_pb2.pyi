@@ -248,6 +248,7 @@ class QueueGroupSettings(_message.Message):
     DEAD_LETTER_ROUTING_KEY_FIELD_NUMBER: _builtins.int
     PRIORITY_TURNS_FIELD_NUMBER: _builtins.int
     SINGLE_ACTIVE_WORKER_FIELD_NUMBER: _builtins.int
+    LATE_ACKS_FIELD_NUMBER: _builtins.int
     start: Global___QueueStart.ValueType
     ordering: Global___QueueOrdering.ValueType
     """Cannot be altered."""
@@ -318,6 +319,10 @@ class QueueGroupSettings(_message.Message):
     which they came. The next takes over when that one leaves (ReceiveRequest.leave), or has had neither a waiting call nor a
     lease for a while. After a change of the partition's leader, the one that holds leases stays active.
     """
+    late_acks: _builtins.bool
+    """Ack counts after the lease has ended, too, unless the message is leased again at that moment: it is done then, whether it is
+    ready, delayed or parked; and one that is done already is no failure. Not in transactions, nor with AckAndPublish.
+    """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
         """How long a worker has a message, unless it asks otherwise; unset: 30 s. 100 ms to 12 h."""
@@ -376,10 +381,11 @@ class QueueGroupSettings(_message.Message):
         dead_letter_routing_key: _builtins.str = ...,
         priority_turns: _builtins.int = ...,
         single_active_worker: _builtins.bool = ...,
+        late_acks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_depth_counts_leased", b"_depth_counts_leased", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_pause", b"breaker_pause", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "lease", b"lease", "message_ttl", b"message_ttl", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_depth_counts_leased", b"_depth_counts_leased", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "at_end", b"at_end", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_failures", b"breaker_failures", "breaker_pause", b"breaker_pause", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_remove", b"dead_letter_remove", "dead_letter_routing_key", b"dead_letter_routing_key", "dead_letter_topic", b"dead_letter_topic", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "drain_per_s", b"drain_per_s", "expiry_is_no_failure", b"expiry_is_no_failure", "fair_by", b"fair_by", "lease", b"lease", "message_ttl", b"message_ttl", "ordering", b"ordering", "paused", b"paused", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "single_active_worker", b"single_active_worker", "start", b"start"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max", "_depth_counts_leased", b"_depth_counts_leased", "_processed_keys_max", b"_processed_keys_max", "_redrives_max", b"_redrives_max", "at_end", b"at_end", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "attempts_max", b"attempts_max", "backoff", b"backoff", "breaker_failures", b"breaker_failures", "breaker_pause", b"breaker_pause", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_remove", b"dead_letter_remove", "dead_letter_routing_key", b"dead_letter_routing_key", "dead_letter_topic", b"dead_letter_topic", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "drain_per_s", b"drain_per_s", "expiry_is_no_failure", b"expiry_is_no_failure", "fair_by", b"fair_by", "late_acks", b"late_acks", "lease", b"lease", "message_ttl", b"message_ttl", "ordering", b"ordering", "paused", b"paused", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "single_active_worker", b"single_active_worker", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__attempts_max: _TypeAlias = _typing.Literal["attempts_max"]  # noqa: Y015
     _WhichOneofArgType__attempts_max: _TypeAlias = _typing.Literal["_attempts_max", b"_attempts_max"]  # noqa: Y015
@@ -446,6 +452,8 @@ class ReceiveRequest(_message.Message):
     ATTEMPT_ID_FIELD_NUMBER: _builtins.int
     ACKS_FIELD_NUMBER: _builtins.int
     LEAVE_FIELD_NUMBER: _builtins.int
+    KEY_RUN_MAX_FIELD_NUMBER: _builtins.int
+    FILL_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
@@ -468,6 +476,14 @@ class ReceiveRequest(_message.Message):
     leave: _builtins.bool
     """This `worker` is gone: its calls that wait end with nothing, and it is the active one no more (`single_active_worker`).
     Nothing is leased; what it has leased stays so. Not for the subscription of a Work stream.
+    """
+    key_run_max: _builtins.int
+    """With QUEUE_ORDERING_KEY: up to so many messages of one key, in their order; 0: one. The worker keeps that order itself: where
+    one fails, it gives back those behind it. Further ones of the key come when all of these are settled. At most 10,000.
+    """
+    fill: _builtins.bool
+    """Without `partition`: where the first partition with messages has too few, add what is ready in the others that the node
+    leads which is asked. Each partition's messages have a lease of their own; the answer tells of the shortest.
     """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
@@ -499,10 +515,12 @@ class ReceiveRequest(_message.Message):
         attempt_id: _builtins.str = ...,
         acks: _abc.Iterable[_builtins.bytes] | None = ...,
         leave: _builtins.bool = ...,
+        key_run_max: _builtins.int = ...,
+        fill: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "lease", b"lease", "max_wait", b"max_wait", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "acks", b"acks", "attempt_id", b"attempt_id", "group", b"group", "lease", b"lease", "leave", b"leave", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "max_wait", b"max_wait", "no_forward", b"no_forward", "partition", b"partition", "topic", b"topic", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "acks", b"acks", "attempt_id", b"attempt_id", "fill", b"fill", "group", b"group", "key_run_max", b"key_run_max", "lease", b"lease", "leave", b"leave", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "max_wait", b"max_wait", "no_forward", b"no_forward", "partition", b"partition", "topic", b"topic", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
@@ -991,8 +1009,14 @@ class ExtendRequest(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     TOKENS_FIELD_NUMBER: _builtins.int
     LEASE_FIELD_NUMBER: _builtins.int
+    ALONE_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
+    alone: _builtins.bool
+    """Only these messages, until exactly then, also if that is sooner than before; `lease` may be 0 then. Their tokens stay valid.
+    From now on only this extends them: without `alone`, any token stands for the lease that the others still share. When their
+    time is over, their lease has run out as any other.
+    """
     @_builtins.property
     def tokens(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -1006,10 +1030,11 @@ class ExtendRequest(_message.Message):
         group: _builtins.str = ...,
         tokens: _abc.Iterable[_builtins.bytes] | None = ...,
         lease: _duration_pb2.Duration | None = ...,
+        alone: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "lease", b"lease", "tokens", b"tokens", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alone", b"alone", "group", b"group", "lease", b"lease", "tokens", b"tokens", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1028,7 +1053,9 @@ class ExtendResponse(_message.Message):
     def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___VerdictFailure]: ...
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
-        """How long the leases last from now on, the shortest of them; unset: none was extended. Never shorter than before."""
+        """How long the leases last from now on, the shortest of them; unset: none was extended. Never shorter than before, unless
+        `alone`.
+        """
 
     def __init__(
         self,

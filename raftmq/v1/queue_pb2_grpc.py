@@ -223,7 +223,7 @@ class QueueServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Extend(self, request, context):
-        """Leases last so much longer, from now: all messages of a lease at once.
+        """Leases last so much longer, from now: all messages of a lease at once. Or single messages get an end of their own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

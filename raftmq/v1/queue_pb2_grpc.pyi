@@ -74,7 +74,7 @@ class QueueStub:
     Park: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ParkRequest, _queue_pb2.ParkResponse]
     """Out of the way, for somebody to look at: see Peek and Redrive."""
     Extend: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ExtendRequest, _queue_pb2.ExtendResponse]
-    """Leases last so much longer, from now: all messages of a lease at once."""
+    """Leases last so much longer, from now: all messages of a lease at once. Or single messages get an end of their own."""
     SetGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.SetGroupRequest, _queue_pb2.SetGroupResponse]
     """Makes a group, or gives it other settings. A group that Receive is the first to name is made with the defaults."""
     DeleteGroup: _grpc.UnaryUnaryMultiCallable[_queue_pb2.DeleteGroupRequest, _queue_pb2.DeleteGroupResponse]
@@ -156,7 +156,7 @@ class QueueAsyncStub(QueueStub):
     Park: _aio.UnaryUnaryMultiCallable[_queue_pb2.ParkRequest, _queue_pb2.ParkResponse]  # type: ignore[assignment]
     """Out of the way, for somebody to look at: see Peek and Redrive."""
     Extend: _aio.UnaryUnaryMultiCallable[_queue_pb2.ExtendRequest, _queue_pb2.ExtendResponse]  # type: ignore[assignment]
-    """Leases last so much longer, from now: all messages of a lease at once."""
+    """Leases last so much longer, from now: all messages of a lease at once. Or single messages get an end of their own."""
     SetGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.SetGroupRequest, _queue_pb2.SetGroupResponse]  # type: ignore[assignment]
     """Makes a group, or gives it other settings. A group that Receive is the first to name is made with the defaults."""
     DeleteGroup: _aio.UnaryUnaryMultiCallable[_queue_pb2.DeleteGroupRequest, _queue_pb2.DeleteGroupResponse]  # type: ignore[assignment]
@@ -283,7 +283,7 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
         request: _queue_pb2.ExtendRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_queue_pb2.ExtendResponse, _abc.Awaitable[_queue_pb2.ExtendResponse]]:
-        """Leases last so much longer, from now: all messages of a lease at once."""
+        """Leases last so much longer, from now: all messages of a lease at once. Or single messages get an end of their own."""
 
     @_abc_1.abstractmethod
     def SetGroup(

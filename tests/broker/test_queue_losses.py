@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftmq.broker.fields import milliseconds
-from raftmq.broker.queues import admin
+from raftmq.broker.queues import groups
 from raftmq.errors import ClusterTooOld, QueueFull
 from raftmq.metadata.features import CLUSTER_VERSION
 from raftmq.partition.queues import ops
@@ -260,7 +260,7 @@ def test_a_purge_leaves_what_is_leased_or_parked(queues: Queues, monkeypatch: py
 
 def test_older_nodes_are_not_sent_what_they_cannot_read(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
     queues.declare()
-    for module in (admin, settings):
+    for module in (groups, settings):
         monkeypatch.setattr(module, "SWEEPS", CLUSTER_VERSION + 1)
     queues.send(0)
     queues.settle_all("Release", queues.take(), undelivered=True)

@@ -17,6 +17,7 @@ from raftmq.broker.deadlines import CallContext
 from raftmq.broker.queues.receive import pack_token
 from raftmq.errors import DeadlineExceeded, NotLeader, Outcome, RaftmqError, Unavailable, UnknownQueueGroup
 from raftmq.ids import GroupId, NodeId, Offset
+from raftmq.metadata.features import CLUSTER_VERSION
 from raftmq.metadata.queue_groups import QueueGroupRecord, QueueGroupSet
 from raftmq.partition.queues.commands import DONE, QueueAnswer, QueueOp, Refusal, Refused, Seek, Sought
 from raftmq.replica.queues.peek import ParkedFilter, RedriveCount, RedriveRequest
@@ -56,6 +57,7 @@ BAD: list[tuple[str, str, dict[str, Any]]] = [
     ("Receive", "partition", {"partition": 99}),
     ("Receive", "partition", {"partition": None, "no_forward": True}),
     ("Receive", "max_messages", {"max_messages": 10_001}),
+    ("Receive", "key_run_max", {"key_run_max": 10_001}),
     ("Receive", "max_bytes", {"max_bytes": 4 * 2**20 + 1}),
     ("Receive", "lease", {"lease": Duration(nanos=99_000_000)}),
     ("Receive", "max_wait", {"max_wait": BACKWARDS}),
@@ -122,7 +124,8 @@ BAD: list[tuple[str, str, dict[str, Any]]] = [
     ("FindProcessedKeys", "partitions", {"partitions": [0] * 10_001}),
 ]
 ANYTHING = {
-    "Receive": {"no_forward", "leave"},
+    "Receive": {"no_forward", "leave", "fill"},
+    "Extend": {"alone"},
     "Release": {"undelivered"},
     "Peek": {"no_forward"},
     "CancelScheduled": {"no_forward"},
@@ -143,6 +146,7 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
         for number, name in ((1, "billing"), (2, "shipping")):
             event = QueueGroupSet(number, 1, name, QueueSettings())
             node.cluster.image = node.cluster.image.replay(event)
+        node.cluster.image = replace(node.cluster.image, cluster_version=CLUSTER_VERSION)
         # Of all partitions: what is told of several at once is not about who leads them.
         node.host.leaders.update(dict.fromkeys(node.host.leaders, NodeId(1)))
         yield node

@@ -316,6 +316,28 @@ async def test_a_worker_that_closes_leaves_where_only_one_is_active(is_single: b
     assert router.left == ["w"] * is_single
 
 
+async def test_a_message_whose_end_the_program_has_set_is_not_extended_for_it(clock: LoopClock) -> None:
+    """Nor does it keep its place, once that end has come."""
+    router, asked = SlowRouter(leased(7, lease_ms=3_000), leased(8, lease_ms=600_000)), list[Any]()
+    router.way_back_s, others = 0, router.to_partition
+
+    async def to_partition(topic: str, partition: int, select: Any, request: Any, **_: object) -> Any:
+        if not isinstance(request, queue_pb2.ExtendRequest):
+            return await others(topic, partition, select, request)
+        asked.append(request)
+        return queue_pb2.ExtendResponse(lease=request.lease)
+
+    router.to_partition = to_partition  # type: ignore[method-assign]
+    async with router.worker() as worker:
+        message = await anext(worker)
+        await message.extend(9_000, alone=True)
+        assert 3_000 < message.lease_left_ms <= 9_000
+        clock.advance(10)
+        following = await anext(worker)
+        following.settled()
+    assert (following.offset, [(request.alone, list(request.tokens)) for request in asked]) == (8, [(True, [b"7"])])
+
+
 async def test_what_has_come_when_the_work_is_cancelled_goes_back() -> None:
     """In the moment between the message's coming and its being handled it once was nobody's, and stayed leased."""
     router = SlowRouter(leased(7, lease_ms=600_000))

@@ -40,6 +40,7 @@ LETTERS = "tests/broker/test_dead_letters.py"
 KEEPING = "tests/partition/queues/test_keeping.py"
 ON_TIME = "tests/broker/test_queue_losses.py"
 TURNS = "tests/broker/test_queue_turns.py"
+OWN = "tests/broker/test_own_leases.py"
 TOGETHER = "tests/replica/test_verdicts_with_batch.py"
 
 
@@ -383,6 +384,12 @@ def active_worker_forgotten(patch: Patch) -> None:
     @instead(patch, WorkerLine, "__init__")
     def beginning(init: Any, self: WorkerLine, _leases: Leases) -> None:
         init(self, Leases())
+
+
+@mutant(AREA, OWN, "test_a_message_is_leased_for_longer_or_shorter_than_the_others")
+def own_lease_not_found(patch: Patch) -> None:
+    """A message that has got a deadline of its own is looked for in the lease that granted it."""
+    patch.setattr(Leases, "holding", lambda self, number, secret, _, tick: (number, self.named(number, secret, tick)))
 
 
 # -- depth -------------------------------------------------------------------------------------------------------------

@@ -75,6 +75,7 @@ def test_messages_come_to_every_end_and_nothing_is_wrong() -> None:
         "records held beside the log",
         "trims applied",
         "leases run out",
+        "leases of single messages",
     )
 
 

@@ -18,6 +18,7 @@ from raftmq.errors import OffsetOutOfRange
 from raftmq.ids import GroupId, LogIndex, QueueId
 from raftmq.partition import commands
 from raftmq.partition.machine import PartitionMachine
+from raftmq.partition.queues.codec import read_settles
 from raftmq.partition.queues.commands import (
     Cancel,
     Extend,
@@ -28,7 +29,6 @@ from raftmq.partition.queues.commands import (
     Reserve,
     Settle,
     SettleKind,
-    read_settles,
 )
 from raftmq.partition.queues.group import OPEN_STATES, QueueGroup, RecordState
 from raftmq.ports import BatchRow

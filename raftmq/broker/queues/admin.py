@@ -28,9 +28,9 @@ from raftmq.broker.fields import (
 from raftmq.broker.methods import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.broker.queues.groups import QueueGroupMethods
 from raftmq.broker.view import MetadataView
-from raftmq.errors import ClusterTooOld, InvalidArgument, Outcome, RaftmqError, UnknownQueueGroup
+from raftmq.errors import InvalidArgument, Outcome, RaftmqError, UnknownQueueGroup
 from raftmq.ids import Offset, QueueId
-from raftmq.metadata.features import PARKINGS_NAMED, SWEEPS
+from raftmq.metadata.features import PARKINGS_NAMED
 from raftmq.metadata.image import PartitionRecord
 from raftmq.metadata.queue_groups import QueueGroupRecord
 from raftmq.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Refused, Resume, Seek, Sought
@@ -223,14 +223,10 @@ class QueueAdminMethods:
     def _purge_target(self, request: queue_pb2.PurgeRequest) -> Responders:
         wanted = self._view.partitions(self._view.topic(request.topic), request.partitions)
         self._known_group(request)
+        self._groups.expect_sweeps()
         return _split(request, wanted, REDRIVE_LIMIT_MS, self._merge_purged)
 
     async def purge(self, request: queue_pb2.PurgeRequest, context: CallContext) -> queue_pb2.PurgeResponse:
-        if (version := self._view.cluster.image.cluster_version) < SWEEPS:
-            raise ClusterTooOld(
-                f"this needs cluster version {SWEEPS}, the cluster is at {version}: see 'raftmq cluster upgrade'",
-                metadata={"needed_version": str(SWEEPS), "cluster_version": str(version)},
-            )
         partition, _, group = await self._leader(request)
         purged = await group.sweeper.purge(context.within(REDRIVE_LIMIT_MS))
         return queue_pb2.PurgeResponse(header=self._view.header(partition.group), purged=purged)

@@ -2,7 +2,8 @@
 
 For a request that names no partition, the node that was asked polls the partitions one after the other, beginning with
 another one each time. Where none has a message it waits at all of them at once, and answers with what comes first.
-Messages that another partition leases at that very moment are released.
+Messages that another partition leases at that very moment are released. With ``fill``, the other partitions that
+the node leads add what is ready there, side by side: each is asked for its share, so that nothing is given back.
 
 A delivery token is opaque to clients, and worth nothing without the secret of its lease:
 
@@ -51,6 +52,8 @@ ACKS_MAX = 1_000
 TURNS_MAX = 10_000
 LIMIT_MS = 10_000
 """For everything but the wait for messages."""
+FILL_MS = 1_000
+"""How long messages that are leased wait for those of other partitions, at most."""
 
 TOKEN_VERSION = 1
 _TOKEN = struct.Struct(f">BIQQ{SECRET_BYTES}s")
@@ -145,7 +148,11 @@ class ReceiveMethod:
         """Lease messages of a partition that is led here, or of any; `target` has passed."""
         topic = self._view.topic(request.topic)
         if not request.HasField("partition"):
-            return await self._from_any(topic, request, context.narrowed(_limit_ms(request)))
+            context = context.narrowed(_limit_ms(request))
+            response = await self._from_any(topic, request, context)
+            if request.fill and response.messages:
+                await self._fill(topic, request, response, context)
+            return response
         partition = self._view.partition(topic, request.partition)
         group = await self._group(request, context)
         if group is None:
@@ -158,6 +165,7 @@ class ReceiveMethod:
             context.wait_ms(max_wait_ms(request)),
             request.attempt_id,
             request.leave,
+            request.key_run_max,
         )
         leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
         statuses = None
@@ -225,6 +233,53 @@ class ReceiveMethod:
         if len(errors) == count and not any(may_route_again(error, reads=False) for error in errors):
             raise errors[0]
         return await self._first(request, order, wait_ms, context)
+
+    async def _fill(
+        self,
+        topic: TopicRecord,
+        request: queue_pb2.ReceiveRequest,
+        response: queue_pb2.ReceiveResponse,
+        context: CallContext,
+    ) -> None:
+        """Add messages to `response`, which has some. A partition that fails or is slow adds none."""
+        room = (request.max_messages or 1) - len(response.messages)
+        shares = self._shares(topic, request.group, response.messages[0].partition, room)
+        size = ((request.max_bytes or BYTES_DEFAULT) - response.ByteSize()) // max(1, len(shares))
+        if not shares or size <= 0:
+            return
+        parts = [self._request_for(request, number, 0) for number in shares]
+        for part in parts:
+            part.max_messages, part.max_bytes = shares[part.partition], size
+        at_once = replace(context.narrowed(max(1, min(FILL_MS, context.remaining_ms // 2))), patient=False)
+        try:
+            answers = await asyncio.gather(
+                *(self._calls.call(METHOD, part, at_once) for part in parts), return_exceptions=True
+            )
+        except asyncio.CancelledError:
+            _release_unused(self._calls, request, response)
+            for part in parts:
+                _release_unused(self._calls, part, None)
+            raise
+        for answer in answers:
+            if isinstance(answer, RaftmqError):
+                continue
+            if isinstance(answer, BaseException):
+                raise answer
+            response.ready += answer.ready
+            if response.ByteSize() + answer.ByteSize() > BYTES_MAX:  # each has a first message, however large
+                _release_unused(self._calls, request, answer)
+            elif answer.messages:
+                response.messages.extend(answer.messages)
+                response.lease.FromMilliseconds(min(response.lease.ToMilliseconds(), answer.lease.ToMilliseconds()))
+
+    def _shares(self, topic: TopicRecord, name: str, first: int, room: int) -> dict[int, int]:
+        """How many of `room` messages the partitions that are led here seem to have, in turn from behind `first`."""
+        group, shares = self._view.cluster.queue_groups.known(topic.name, name), dict[int, int]()
+        for partition in (*topic.partitions[first + 1 :], *topic.partitions[:first]):
+            if group is not None and room > 0 and (ready := self._view.queues.ready(partition.group, group)):
+                shares[partition.partition] = min(room, ready)
+                room -= ready
+        return shares
 
     async def _ask(
         self, request: queue_pb2.ReceiveRequest, partition: int, context: CallContext
@@ -322,6 +377,7 @@ def _ended(request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveRequest:
 def check(request: queue_pb2.ReceiveRequest) -> None:
     """All fields but topic, group and partition. Raises InvalidArgument."""
     expect_at_most(MESSAGES_MAX, request.max_messages, "max_messages")
+    expect_at_most(MESSAGES_MAX, request.key_run_max, "key_run_max")
     expect_at_most(BYTES_MAX, request.max_bytes, "max_bytes")
     if len(request.worker.encode()) > WORKER_BYTES_MAX:
         raise InvalidArgument(f"has more than {WORKER_BYTES_MAX} bytes", field="worker")
@@ -350,4 +406,5 @@ def _limit_ms(request: queue_pb2.ReceiveRequest) -> int:
 
 
 def lease_ms_of(request: queue_pb2.ReceiveRequest | queue_pb2.ExtendRequest, default: int) -> int:
-    return duration_ms(request, "lease", default, low=LEASE_MS_MIN, high=LEASE_MS_MAX)
+    may_end = isinstance(request, queue_pb2.ExtendRequest) and request.alone
+    return duration_ms(request, "lease", default, low=0 if may_end else LEASE_MS_MIN, high=LEASE_MS_MAX)

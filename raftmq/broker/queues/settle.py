@@ -97,6 +97,8 @@ class SettleMethods:
             if number >= len(topic.partitions):
                 raise InvalidArgument("is of no partition of this topic", field=f"tokens[{positions[0]}]")
         self._groups.group(request.topic, request.group)
+        if isinstance(request, queue_pb2.ExtendRequest) and request.alone:
+            self._groups.expect_sweeps()
         if len(positions_of) == 1:
             return Target(topic.partitions[next(iter(positions_of))].group, LIMIT_MS)
         parts = [
@@ -115,7 +117,7 @@ class SettleMethods:
         left_ms: int | None = None
         if isinstance(request, queue_pb2.ExtendRequest):
             lease_ms = lease_ms_of(request, record.settings.lease_ms)
-            statuses, left_ms = await group.extend(ExtendRequest(tokens, lease_ms, timeout_ms))
+            statuses, left_ms = await group.extend(ExtendRequest(tokens, lease_ms, timeout_ms, request.alone))
         elif isinstance(request, queue_pb2.AckRequest) and request.HasField("transaction"):
             key = TopicPartition(topic.topic_id, partition_of(request.tokens[0], 0))
             statuses = await self._reserve(partition, key, group, request.transaction, tokens, context)

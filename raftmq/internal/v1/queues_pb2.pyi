@@ -60,6 +60,7 @@ class QueueOp(_message.Message):
     DROP_FIELD_NUMBER: _builtins.int
     RESERVE_FIELD_NUMBER: _builtins.int
     SWEEP_FIELD_NUMBER: _builtins.int
+    RETIME_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     """Number of the queue group; 0 where the op is not about one."""
     @_builtins.property
@@ -92,6 +93,8 @@ class QueueOp(_message.Message):
     def reserve(self) -> Global___QueueReserve: ...
     @_builtins.property
     def sweep(self) -> Global___QueueSweep: ...
+    @_builtins.property
+    def retime(self) -> Global___QueueRetime: ...
     def __init__(
         self,
         *,
@@ -111,12 +114,13 @@ class QueueOp(_message.Message):
         drop: Global___QueueDrop | None = ...,
         reserve: Global___QueueReserve | None = ...,
         sweep: Global___QueueSweep | None = ...,
+        retime: Global___QueueRetime | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "routed", b"routed", "seek", b"seek", "settle", b"settle", "sweep", b"sweep"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "retime", b"retime", "routed", b"routed", "seek", b"seek", "settle", b"settle", "sweep", b"sweep"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "group", b"group", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "routed", b"routed", "seek", b"seek", "settle", b"settle", "sweep", b"sweep"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "configure", b"configure", "drop", b"drop", "extend", b"extend", "grant", b"grant", "group", b"group", "hold", b"hold", "introduce", b"introduce", "op", b"op", "redrive", b"redrive", "remove", b"remove", "reserve", b"reserve", "resume", b"resume", "retime", b"retime", "routed", b"routed", "seek", b"seek", "settle", b"settle", "sweep", b"sweep"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["configure", "remove", "introduce", "grant", "settle", "extend", "seek", "resume", "redrive", "cancel", "hold", "routed", "drop", "reserve", "sweep"]  # noqa: Y015
+    _WhichOneofReturnType_op: _TypeAlias = _typing.Literal["configure", "remove", "introduce", "grant", "settle", "extend", "seek", "resume", "redrive", "cancel", "hold", "routed", "drop", "reserve", "sweep", "retime"]  # noqa: Y015
     _WhichOneofArgType_op: _TypeAlias = _typing.Literal["op", b"op"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_op) -> _WhichOneofReturnType_op | None: ...
 
@@ -211,6 +215,7 @@ class QueueSettings(_message.Message):
     PARKS_OVERFLOWED_FIELD_NUMBER: _builtins.int
     DELIVERIES_MAX_FIELD_NUMBER: _builtins.int
     PRIORITY_TURNS_FIELD_NUMBER: _builtins.int
+    LATE_ACKS_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """Grows with every change."""
     ordering: _builtins.int
@@ -245,6 +250,8 @@ class QueueSettings(_message.Message):
     """Deliveries after which a record that comes back is at its end; 0: it never is."""
     priority_turns: _builtins.int
     """One of so many deliveries is of the oldest ready record; 0: none."""
+    late_acks: _builtins.bool
+    """An acknowledgement counts after its lease, unless the record is leased again."""
     def __init__(
         self,
         *,
@@ -271,10 +278,11 @@ class QueueSettings(_message.Message):
         parks_overflowed: _builtins.bool = ...,
         deliveries_max: _builtins.int = ...,
         priority_turns: _builtins.int = ...,
+        late_acks: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_end", b"at_end", "attempts_max", b"attempts_max", "backoff_factor_percent", b"backoff_factor_percent", "backoff_first_ms", b"backoff_first_ms", "backoff_jitter_percent", b"backoff_jitter_percent", "backoff_max_ms", b"backoff_max_ms", "breaker_failures", b"breaker_failures", "breaker_pause_ms", b"breaker_pause_ms", "deliveries_max", b"deliveries_max", "drain_parts", b"drain_parts", "drain_per_s", b"drain_per_s", "expiry_is_no_failure", b"expiry_is_no_failure", "is_fair", b"is_fair", "lease_ms", b"lease_ms", "ordering", b"ordering", "parks_expired", b"parks_expired", "parks_overflowed", b"parks_overflowed", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "rules", b"rules", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_end", b"at_end", "attempts_max", b"attempts_max", "backoff_factor_percent", b"backoff_factor_percent", "backoff_first_ms", b"backoff_first_ms", "backoff_jitter_percent", b"backoff_jitter_percent", "backoff_max_ms", b"backoff_max_ms", "breaker_failures", b"breaker_failures", "breaker_pause_ms", b"breaker_pause_ms", "deliveries_max", b"deliveries_max", "drain_parts", b"drain_parts", "drain_per_s", b"drain_per_s", "expiry_is_no_failure", b"expiry_is_no_failure", "is_fair", b"is_fair", "late_acks", b"late_acks", "lease_ms", b"lease_ms", "ordering", b"ordering", "parks_expired", b"parks_expired", "parks_overflowed", b"parks_overflowed", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "rules", b"rules", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -401,12 +409,15 @@ class QueueGrant(_message.Message):
     MAX_FIELD_NUMBER: _builtins.int
     LEASE_MS_FIELD_NUMBER: _builtins.int
     SECRET_FIELD_NUMBER: _builtins.int
+    RUN_MAX_FIELD_NUMBER: _builtins.int
     worker: _builtins.str
     max: _builtins.int
     lease_ms: _builtins.int
     """0: as the group's settings say."""
     secret: _builtins.bytes
     """16 random bytes."""
+    run_max: _builtins.int
+    """Most records of one key; 0: one. From command version 8 on."""
     def __init__(
         self,
         *,
@@ -414,10 +425,11 @@ class QueueGrant(_message.Message):
         max: _builtins.int = ...,
         lease_ms: _builtins.int = ...,
         secret: _builtins.bytes = ...,
+        run_max: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "max", b"max", "secret", b"secret", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "max", b"max", "run_max", b"run_max", "secret", b"secret", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -498,6 +510,37 @@ class QueueExtend(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___QueueExtend: _TypeAlias = QueueExtend  # noqa: Y015
+
+@_typing.final
+class QueueRetime(_message.Message):
+    """From command version 8 on. These records of a lease get a deadline of their own."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LEASE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    lease: _builtins.int
+    secret: _builtins.bytes
+    lease_ms: _builtins.int
+    @_builtins.property
+    def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        lease: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        offsets: _abc.Iterable[_builtins.int] | None = ...,
+        lease_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease", b"lease", "lease_ms", b"lease_ms", "offsets", b"offsets", "secret", b"secret"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueRetime: _TypeAlias = QueueRetime  # noqa: Y015
 
 @_typing.final
 class QueueSeek(_message.Message):
@@ -813,6 +856,7 @@ class QueueLeaseRow(_message.Message):
     PARKED_FIELD_NUMBER: _builtins.int
     RESERVED_FIELD_NUMBER: _builtins.int
     PRODUCER_ID_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
     worker: _builtins.str
     secret: _builtins.bytes
     deadline: _builtins.int
@@ -826,6 +870,8 @@ class QueueLeaseRow(_message.Message):
     """Their fate is that of a transaction; another lease has them since."""
     producer_id: _builtins.int
     """The producer whose transaction has the messages, which end with it and not at the deadline; 0: none."""
+    origin: _builtins.int
+    """Of a record with a deadline of its own: the lease that granted it, which its token names; 0: this one."""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Ascending."""
@@ -844,10 +890,11 @@ class QueueLeaseRow(_message.Message):
         parked: _builtins.bytes = ...,
         reserved: _builtins.bytes = ...,
         producer_id: _builtins.int = ...,
+        origin: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "deadline", b"deadline", "offsets", b"offsets", "outstanding", b"outstanding", "parked", b"parked", "producer_id", b"producer_id", "released", b"released", "reserved", b"reserved", "retried", b"retried", "secret", b"secret", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "deadline", b"deadline", "offsets", b"offsets", "origin", b"origin", "outstanding", b"outstanding", "parked", b"parked", "producer_id", b"producer_id", "released", b"released", "reserved", b"reserved", "retried", b"retried", "secret", b"secret", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1743,6 +1743,7 @@ class QueueGroupSet(_message.Message):
     DEAD_LETTER_ROUTING_KEY_FIELD_NUMBER: _builtins.int
     PRIORITY_TURNS_FIELD_NUMBER: _builtins.int
     SINGLE_ACTIVE_WORKER_FIELD_NUMBER: _builtins.int
+    LATE_ACKS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     topic_id: _builtins.int
     name: _builtins.str
@@ -1776,6 +1777,7 @@ class QueueGroupSet(_message.Message):
     dead_letter_routing_key: _builtins.str
     priority_turns: _builtins.int
     single_active_worker: _builtins.bool
+    late_acks: _builtins.bool
     @_builtins.property
     def depth(self) -> Global___DepthLimit:
         """Unset: without limit. Since cluster version 5."""
@@ -1816,10 +1818,11 @@ class QueueGroupSet(_message.Message):
         dead_letter_routing_key: _builtins.str | None = ...,
         priority_turns: _builtins.int | None = ...,
         single_active_worker: _builtins.bool | None = ...,
+        late_acks: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_at_expiry", b"_at_expiry", "_at_overflow", b"_at_overflow", "_dead_letter_exchange", b"_dead_letter_exchange", "_dead_letter_routing_key", b"_dead_letter_routing_key", "_deliveries_max", b"_deliveries_max", "_depth_counts_leased", b"_depth_counts_leased", "_message_ttl_ms", b"_message_ttl_ms", "_priority_turns", b"_priority_turns", "_single_active_worker", b"_single_active_worker", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_routing_key", b"dead_letter_routing_key", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "message_ttl_ms", b"message_ttl_ms", "priority_turns", b"priority_turns", "single_active_worker", b"single_active_worker"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_at_expiry", b"_at_expiry", "_at_overflow", b"_at_overflow", "_dead_letter_exchange", b"_dead_letter_exchange", "_dead_letter_routing_key", b"_dead_letter_routing_key", "_deliveries_max", b"_deliveries_max", "_depth_counts_leased", b"_depth_counts_leased", "_late_acks", b"_late_acks", "_message_ttl_ms", b"_message_ttl_ms", "_priority_turns", b"_priority_turns", "_single_active_worker", b"_single_active_worker", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_routing_key", b"dead_letter_routing_key", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "late_acks", b"late_acks", "message_ttl_ms", b"message_ttl_ms", "priority_turns", b"priority_turns", "single_active_worker", b"single_active_worker"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_at_expiry", b"_at_expiry", "_at_overflow", b"_at_overflow", "_dead_letter_exchange", b"_dead_letter_exchange", "_dead_letter_routing_key", b"_dead_letter_routing_key", "_deliveries_max", b"_deliveries_max", "_depth_counts_leased", b"_depth_counts_leased", "_message_ttl_ms", b"_message_ttl_ms", "_priority_turns", b"_priority_turns", "_single_active_worker", b"_single_active_worker", "at_end", b"at_end", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "attempts_max", b"attempts_max", "backoff_factor_percent", b"backoff_factor_percent", "backoff_first_ms", b"backoff_first_ms", "backoff_jitter_percent", b"backoff_jitter_percent", "backoff_max_ms", b"backoff_max_ms", "breaker_failures", b"breaker_failures", "breaker_pause_ms", b"breaker_pause_ms", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_remove", b"dead_letter_remove", "dead_letter_routing_key", b"dead_letter_routing_key", "dead_letter_topic", b"dead_letter_topic", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "drain_per_s", b"drain_per_s", "expiry_is_failure", b"expiry_is_failure", "fair_by", b"fair_by", "id", b"id", "lease_ms", b"lease_ms", "message_ttl_ms", b"message_ttl_ms", "name", b"name", "ordering", b"ordering", "paused", b"paused", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "single_active_worker", b"single_active_worker", "start", b"start", "topic_id", b"topic_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_at_expiry", b"_at_expiry", "_at_overflow", b"_at_overflow", "_dead_letter_exchange", b"_dead_letter_exchange", "_dead_letter_routing_key", b"_dead_letter_routing_key", "_deliveries_max", b"_deliveries_max", "_depth_counts_leased", b"_depth_counts_leased", "_late_acks", b"_late_acks", "_message_ttl_ms", b"_message_ttl_ms", "_priority_turns", b"_priority_turns", "_single_active_worker", b"_single_active_worker", "at_end", b"at_end", "at_expiry", b"at_expiry", "at_overflow", b"at_overflow", "attempts_max", b"attempts_max", "backoff_factor_percent", b"backoff_factor_percent", "backoff_first_ms", b"backoff_first_ms", "backoff_jitter_percent", b"backoff_jitter_percent", "backoff_max_ms", b"backoff_max_ms", "breaker_failures", b"breaker_failures", "breaker_pause_ms", b"breaker_pause_ms", "dead_letter_exchange", b"dead_letter_exchange", "dead_letter_remove", b"dead_letter_remove", "dead_letter_routing_key", b"dead_letter_routing_key", "dead_letter_topic", b"dead_letter_topic", "deliveries_max", b"deliveries_max", "depth", b"depth", "depth_counts_leased", b"depth_counts_leased", "drain_per_s", b"drain_per_s", "expiry_is_failure", b"expiry_is_failure", "fair_by", b"fair_by", "id", b"id", "late_acks", b"late_acks", "lease_ms", b"lease_ms", "message_ttl_ms", b"message_ttl_ms", "name", b"name", "ordering", b"ordering", "paused", b"paused", "priority_turns", b"priority_turns", "processed_keys_max", b"processed_keys_max", "redrives_max", b"redrives_max", "retention", b"retention", "single_active_worker", b"single_active_worker", "start", b"start", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__at_expiry: _TypeAlias = _typing.Literal["at_expiry"]  # noqa: Y015
     _WhichOneofArgType__at_expiry: _TypeAlias = _typing.Literal["_at_expiry", b"_at_expiry"]  # noqa: Y015
@@ -1833,6 +1836,8 @@ class QueueGroupSet(_message.Message):
     _WhichOneofArgType__deliveries_max: _TypeAlias = _typing.Literal["_deliveries_max", b"_deliveries_max"]  # noqa: Y015
     _WhichOneofReturnType__depth_counts_leased: _TypeAlias = _typing.Literal["depth_counts_leased"]  # noqa: Y015
     _WhichOneofArgType__depth_counts_leased: _TypeAlias = _typing.Literal["_depth_counts_leased", b"_depth_counts_leased"]  # noqa: Y015
+    _WhichOneofReturnType__late_acks: _TypeAlias = _typing.Literal["late_acks"]  # noqa: Y015
+    _WhichOneofArgType__late_acks: _TypeAlias = _typing.Literal["_late_acks", b"_late_acks"]  # noqa: Y015
     _WhichOneofReturnType__message_ttl_ms: _TypeAlias = _typing.Literal["message_ttl_ms"]  # noqa: Y015
     _WhichOneofArgType__message_ttl_ms: _TypeAlias = _typing.Literal["_message_ttl_ms", b"_message_ttl_ms"]  # noqa: Y015
     _WhichOneofReturnType__priority_turns: _TypeAlias = _typing.Literal["priority_turns"]  # noqa: Y015
@@ -1851,6 +1856,8 @@ class QueueGroupSet(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__deliveries_max) -> _WhichOneofReturnType__deliveries_max | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__depth_counts_leased) -> _WhichOneofReturnType__depth_counts_leased | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__late_acks) -> _WhichOneofReturnType__late_acks | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__message_ttl_ms) -> _WhichOneofReturnType__message_ttl_ms | None: ...
     @_typing.overload

@@ -224,10 +224,10 @@ class QueueGroup:
                 timed = [at for at, due in enumerate(page, first) if due and waiting >> at - first & 1 and at < below]
                 yield from (at for at in timed if self.has_its_time(at, now))
 
-    def grantable(self, log_tick: int) -> int:
-        """How many records a grant at `log_tick` would get at most."""
+    def grantable(self, log_tick: int, run_max: int = 1) -> int:
+        """How many records a grant at `log_tick` would get at most, of each key up to `run_max`."""
         settings = self.settings
-        count = self.ready
+        count = self.ready * run_max
         if count and settings.drain_per_s:
             count = min(count, self.drain.allowed(self.rate, log_tick))
         if count and settings.breaker_failures:

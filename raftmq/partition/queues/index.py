@@ -16,8 +16,9 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from heapq import heappop, heappush
+from itertools import islice
 from typing import NamedTuple
 
 from raftmq.partition.queues.offset_set import OffsetSet
@@ -49,6 +50,10 @@ class Line:
     @property
     def lowest(self) -> int:
         return self._entries[self._first] // 2
+
+    def __iter__(self) -> Iterator[int]:
+        entries = self._entries
+        return (entries[at] // 2 for at in range(self._first, len(entries)) if not entries[at] & 1)
 
     def add(self, offset: int) -> None:
         entries, entry = self._entries, 2 * offset
@@ -136,6 +141,11 @@ class KeyQueues(OffsetsByHash):
         super().__init__()
         self.leased: dict[int, int] = {}
         """How many records of a key are leased: more than one only if they were leased before the group was ordered."""
+
+    def behind_head(self, key: int) -> Iterator[int]:
+        """The records of a key but the first, ascending."""
+        line = self._lines.get(key)
+        return islice(line, 1, None) if isinstance(line, Line) else iter(())
 
     def lease(self, key: int) -> None:
         self.leased[key] = self.leased.get(key, 0) + 1

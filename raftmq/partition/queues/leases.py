@@ -8,6 +8,9 @@ again, and is told DUPLICATE instead of LEASE_EXPIRED.
 
 Records that a transaction is to decide on move into a lease of their own, which belongs to its producer and has no
 deadline. The lease that they were in remembers them as settled.
+
+A record that gets a deadline of its own moves into a lease of its own, too. Its token still names the lease that
+granted it, the *origin*, and is the only one that it has: no op can name the new lease.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ SETTLED_MAX = 4096
 class Lease:
     """Invariant: `outstanding` and the masks in `settled` are disjoint."""
 
-    __slots__ = ("deadline", "offsets", "outstanding", "producer_id", "secret", "settled", "worker")
+    __slots__ = ("deadline", "offsets", "origin", "outstanding", "producer_id", "secret", "settled", "worker")
 
     def __init__(
         self, worker: str, secret: bytes, deadline: int, offsets: array[int], producer_id: ProducerId = NOBODY
@@ -44,6 +47,8 @@ class Lease:
         """Log tick at which the lease ends; 0 if a transaction ends it: then nobody can settle or extend it."""
         self.producer_id = producer_id
         """Whose transaction ends it; NOBODY: it is a worker's."""
+        self.origin = LeaseId(0)
+        """The lease that its one record has moved out of; 0: none."""
         self.offsets = offsets
         """Ascending."""
         self.outstanding = (1 << len(offsets)) - 1
@@ -66,9 +71,11 @@ class Lease:
             mask = sum(1 << position for position in set(map(self.position, offsets)) if position is not None)
         return mask if (mask & self.outstanding).bit_count() == len(offsets) else 0
 
-    def settle(self, mask: int, kind: int) -> None:
-        """Settle the positions in `mask`, which are outstanding."""
+    def settle(self, mask: int, kind: int | None) -> None:
+        """Settle the positions in `mask`, which are outstanding. `kind` None: they have moved, and are forgotten."""
         self.outstanding &= ~mask
+        if kind is None:
+            return
         if self.settled is None:
             self.settled = {}
         self.settled[kind] = self.settled.get(kind, 0) | mask
@@ -98,6 +105,7 @@ class Lease:
             parked=to_bytes(settled(SettleKind.PARK, 0)),
             reserved=to_bytes(settled(RESERVED, 0)),
             producer_id=self.producer_id,
+            origin=self.origin,
         ).SerializeToString()
 
     @classmethod
@@ -105,6 +113,7 @@ class Lease:
         """Raises ValueError, DecodeError."""
         row = queues_pb2.QueueLeaseRow.FromString(value)
         lease = cls(row.worker, row.secret, row.deadline, array("Q", row.offsets), ProducerId(row.producer_id))
+        lease.origin = LeaseId(row.origin)
         lease.outstanding = int.from_bytes(row.outstanding, "little")
         stored = {
             SettleKind.ACK: row.acked, SettleKind.RELEASE: row.released,
@@ -114,6 +123,8 @@ class Lease:
         masks = [lease.outstanding, *(lease.settled or {}).values()]
         if max(masks) >> len(lease.offsets) or list(lease.offsets) != sorted(set(lease.offsets)):
             raise ValueError("a lease whose records cannot be told apart")
+        if lease.origin and len(lease.offsets) != 1:
+            raise ValueError(f"{len(lease.offsets)} records with a deadline of their own in one lease")
         if len(lease.secret) != SECRET_BYTES:
             raise ValueError(f"a lease with a secret of {len(lease.secret)} bytes")
         return lease
@@ -137,6 +148,8 @@ class Leases:
         """Records that are leased."""
         self.holders = Counter[str]()
         """How many leases with such records each worker has; none has 0."""
+        self.moved: dict[LeaseId, dict[int, LeaseId]] = {}
+        """Leases of records with a deadline of their own, by origin and offset."""
         self._reserved: dict[ProducerId, dict[LeaseId, Lease]] = {}
         """Leases that end with a producer's transaction."""
         self.reserved_records = Counter[ProducerId]()
@@ -153,10 +166,25 @@ class Leases:
     def get(self, lease_id: LeaseId) -> Lease | None:
         return self._leases.get(lease_id)
 
+    def named(self, lease_id: LeaseId, secret: bytes, log_tick: int) -> Lease | None:
+        """The lease that a token names. None: it has ended, though its records may not be ready again yet."""
+        lease = self._leases.get(lease_id)
+        return None if lease is None or lease.origin or lease.secret != secret or lease.deadline <= log_tick else lease
+
+    def holding(self, lease_id: LeaseId, secret: bytes, offset: int, log_tick: int) -> tuple[LeaseId, Lease | None]:
+        """As ``named``, but the lease that the record of the token has moved into, if it has; with its number."""
+        own_id = self.moved.get(lease_id, {}).get(offset)
+        if own_id is None:
+            return lease_id, self.named(lease_id, secret, log_tick)
+        own = self._leases[own_id]
+        return own_id, own if own.secret == secret and own.deadline > log_tick else None
+
     def add(self, lease_id: LeaseId, lease: Lease) -> None:
         lease.worker = self._workers.setdefault(lease.worker, lease.worker)
         self._leases[lease_id] = lease
         self.outstanding += lease.outstanding.bit_count()
+        if lease.origin:
+            self.moved.setdefault(lease.origin, {})[lease.offsets[0]] = lease_id
         if lease.producer_id:
             self._reserved.setdefault(lease.producer_id, {})[lease_id] = lease
             self.reserved_records[lease.producer_id] += len(lease.offsets)
@@ -168,7 +196,7 @@ class Leases:
             self.holders[lease.worker] += 1
         self.changed.add(lease_id)
 
-    def settle(self, lease_id: LeaseId, lease: Lease, mask: int, kind: int) -> None:
+    def settle(self, lease_id: LeaseId, lease: Lease, mask: int, kind: int | None) -> None:
         """Settle the positions in `mask`, which are outstanding. Forgets the oldest of too many settled leases."""
         lease.settle(mask, kind)
         self.outstanding -= mask.bit_count()
@@ -236,6 +264,10 @@ class Leases:
 
     def _forget(self, lease_id: LeaseId, lease: Lease) -> None:
         del self._leases[lease_id]
+        if lease.origin:
+            del self.moved[lease.origin][lease.offsets[0]]
+            if not self.moved[lease.origin]:
+                del self.moved[lease.origin]
         self.outstanding -= lease.outstanding.bit_count()
         if lease.outstanding:
             self._let_go(lease)

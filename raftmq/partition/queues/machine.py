@@ -117,10 +117,12 @@ class Queues:
         settled: set[tuple[QueueId, LeaseId, int]] = set()
         for op in settles:
             group = self.groups.get(op.group)
-            lease = None if group is None else group.leases.get(op.lease)
-            if lease is None or lease.secret != op.secret or lease.deadline <= log_tick:
-                return f"lease {op.lease} of queue group {op.group} has run out, or is not known"
+            if not op.offsets and (group is None or group.leases.named(op.lease, op.secret, log_tick) is None):
+                return f"lease {op.lease} of queue group {op.group} is not known"
             for offset in op.offsets:
+                lease = None if group is None else group.leases.holding(op.lease, op.secret, offset, log_tick)[1]
+                if lease is None:
+                    return f"lease {op.lease} of queue group {op.group} has run out, or is not known"
                 position = lease.position(offset)
                 token = (op.group, op.lease, offset)
                 if position is None or not lease.outstanding >> position & 1 or token in settled:
@@ -291,6 +293,8 @@ class Queues:
                 return ops.enqueue(group, op, bounds.committed, now)
             case commands.Extend():
                 return ops.extend(group, op, now)
+            case commands.Retime():
+                return ops.retime(group, op, now)
             case commands.Configure():
                 return ops.configure(group, op, now)
             case commands.Redrive():

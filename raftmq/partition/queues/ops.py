@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import islice, zip_longest
 
 from raftmq.ids import LeaseId, Offset, ProducerId
@@ -69,15 +70,16 @@ def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now
 def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     """Lease ready records, as many as drain rate and circuit breaker allow."""
     settings = group.settings
-    count = min(op.max, group.grantable(now.log_tick))
+    run_max = op.run_max if group.is_ordered and op.run_max else 1
+    count = min(op.max, group.grantable(now.log_tick, run_max))
     if count == 0:
         return _EMPTY
-    offsets = _take(group, count)
+    offsets = _take(group, count) if run_max == 1 else _take_runs(group, count, run_max, now)
     if group.expiries.late is not None:
         offsets = _in_time(group, offsets, now)
         if not offsets:
             return _EMPTY
-        count = len(offsets)
+    count = len(offsets)
     if settings.drain_per_s:
         group.drain.take(group.rate, now.log_tick, count)
     lease_id, group.next_lease = group.next_lease, LeaseId(group.next_lease + 1)
@@ -94,12 +96,26 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
     return commands.Granted(lease_id, deadline, offsets.tolist(), again)
 
 
-def _take(group: QueueGroup, count: int) -> array[int]:
-    """The next `count` records, which are ready. Whose turn it is follows from the number of deliveries so far."""
+def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[int]:
+    """Up to `count` records: the next ready ones, each with those that wait behind it as far as their time has come."""
+    taken, records = array("Q"), group.records
+    while len(taken) < count and group.ready:
+        taken += _take(group, 1, len(taken))
+        for offset in islice(group.keys.behind_head(records.keys[taken[-1]]), min(run_max - 1, count - len(taken))):
+            if not group.has_come(offset, now) or 0 < records.expires[offset] <= now.wall_ms:
+                break
+            group.waiting.discard(offset)
+            taken.append(offset)
+    return taken
+
+
+def _take(group: QueueGroup, count: int, before: int = 0) -> array[int]:
+    """The next `count` records, which are ready. Whose turn it is follows from the number of deliveries so far, with so
+    many `before` these in the same grant."""
     dispatch, records, turns = group.dispatch, group.records, group.settings.priority_turns
     if not turns or not dispatch.has_lanes:
         return dispatch.take(count)
-    taken = dispatch.take(min(count, -(group.counters[QueueCounter.DELIVERED] + 1) % turns))
+    taken = dispatch.take(min(count, -(group.counters[QueueCounter.DELIVERED] + before + 1) % turns))
     while len(taken) < count:
         oldest = dispatch.ready.lowest()
         assert oldest is not None, "as many are ready as were counted"
@@ -118,26 +134,50 @@ def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
     return array("Q", [offset for offset in offsets if offset not in gone]) if late else offsets
 
 
-def _lease_of(group: QueueGroup, op: commands.Settle | commands.Reserve | commands.Extend, now: Now) -> Lease | None:
-    """None: it has ended, though its records may not be ready again yet."""
-    lease = group.leases.get(op.lease)
-    return None if lease is None or lease.secret != op.secret or lease.deadline <= now.log_tick else lease
-
-
 def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled:
-    lease = _lease_of(group, op, now)
-    if lease is None:
-        return commands.Settled((Status.LEASE_EXPIRED,) * len(op.offsets))
-    if op.kind is SettleKind.ACK and not op.processed_keys and not group.is_ordered:
+    lease = group.leases.named(op.lease, op.secret, now.log_tick)
+    if lease is not None and op.kind is SettleKind.ACK and not op.processed_keys and not group.is_ordered:
         offsets = array("Q", sorted(op.offsets))
         if mask := lease.outstanding_mask(offsets):
             group.leases.settle(op.lease, lease, mask, SettleKind.ACK)
             group.close_many(offsets, QueueCounter.ACKED)
             group.breaker.succeeded()
             return commands.Settled((Status.OK,) * len(offsets))
-    keys = op.processed_keys or (b"",) * len(op.offsets)
-    pairs = zip(op.offsets, keys, strict=True)
-    return commands.Settled(tuple([_settle_one(group, lease, op, offset, key, now) for offset, key in pairs]))
+    statuses: list[Status] = []
+    for offset, key in zip(op.offsets, op.processed_keys or (b"",) * len(op.offsets), strict=True):
+        if offset in group.leases.moved.get(op.lease, ()):
+            own_id, own = group.leases.holding(op.lease, op.secret, offset, now.log_tick)
+            status = own and _settle_one(group, own, replace(op, lease=own_id), offset, key, now)
+        else:
+            status = lease and _settle_one(group, lease, op, offset, key, now)
+        if status in (None, Status.LEASE_EXPIRED) and op.kind is SettleKind.ACK and group.settings.late_acks:
+            status = _ack_late(group, op, offset, key, now)
+        statuses.append(status or Status.LEASE_EXPIRED)
+    return commands.Settled(tuple(statuses))
+
+
+def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, now: Now) -> Status:
+    """Acknowledge a record that was delivered, and that nobody has now. The secret of a lease is forgotten with it, so
+    the token is taken on trust: whoever may acknowledge could also receive the record."""
+    if not (0 < op.lease < group.next_lease and group.start <= offset < group.frontier):
+        return Status.LEASE_EXPIRED
+    if offset not in group.open:
+        return Status.DUPLICATE
+    if not group.records.deliveries[offset]:
+        return Status.LEASE_EXPIRED
+    if offset in group.parked.offsets:
+        group.close_parked(offset, QueueCounter.ACKED)
+    elif not group.close_idle(offset, QueueCounter.ACKED, now):
+        return Status.LEASE_EXPIRED
+    return _acked(group, offset, key, now)
+
+
+def _acked(group: QueueGroup, offset: int, key: bytes, now: Now) -> Status:
+    """A record was closed by an acknowledgement."""
+    group.breaker.succeeded()
+    if key and not group.processed.remember(key, group.settings.processed_keys_max, offset, now.wall_ms):
+        return Status.ALREADY_PROCESSED
+    return Status.OK
 
 
 def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: int, key: bytes, now: Now) -> Status:
@@ -150,11 +190,8 @@ def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: in
     group.unlease(offset)
     match op.kind:
         case SettleKind.ACK:
-            group.breaker.succeeded()
             group.close(offset, QueueCounter.ACKED, now)
-            most = group.settings.processed_keys_max
-            if key and not group.processed.remember(key, most, offset, now.wall_ms):
-                return Status.ALREADY_PROCESSED
+            return _acked(group, offset, key, now)
         case SettleKind.RELEASE:
             group.counters[QueueCounter.RELEASED] += 1
             if not op.undelivered:
@@ -174,7 +211,16 @@ def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: in
 
 def reserve(group: QueueGroup, op: commands.Reserve, now: Now) -> commands.Settled:
     """Records of a lease move into one that ends with a producer's transaction."""
-    lease = _lease_of(group, op, now)
+    if op.lease not in group.leases.moved:
+        return _reserve(group, op, group.leases.named(op.lease, op.secret, now.log_tick))
+    statuses: list[Status] = []
+    for offset in op.offsets:
+        lease_id, lease = group.leases.holding(op.lease, op.secret, offset, now.log_tick)
+        statuses += _reserve(group, replace(op, lease=lease_id, offsets=(offset,)), lease).statuses
+    return commands.Settled(tuple(statuses))
+
+
+def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> commands.Settled:
     if lease is None:
         return commands.Settled((Status.LEASE_EXPIRED,) * len(op.offsets))
     statuses: list[Status] = []
@@ -267,13 +313,33 @@ def expire(group: QueueGroup, now: Now, most: int) -> int:
 
 
 def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extended | Refused:
-    lease = _lease_of(group, op, now)
+    lease = group.leases.named(op.lease, op.secret, now.log_tick)
     if lease is None or not lease.outstanding:
         return Refused(Refusal.LEASE_EXPIRED)
     deadline = max(lease.deadline, now.log_tick + op.lease_ms)
     if deadline > lease.deadline:
         group.leases.extend(op.lease, lease, deadline)
     return commands.Extended(deadline)
+
+
+def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed:
+    """Give records a deadline of their own. One that is over at once takes effect with the next entry, as any other."""
+    leases, deadline, statuses = group.leases, now.log_tick + op.lease_ms, dict[int, Status]()
+    for offset in dict.fromkeys(op.offsets):
+        lease_id, lease = leases.holding(op.lease, op.secret, offset, now.log_tick)
+        mask = 0 if lease is None else lease.outstanding_mask(array("Q", [offset]))
+        statuses[offset] = Status.OK if mask else Status.LEASE_EXPIRED
+        if lease is None or not mask:
+            continue
+        if len(lease.offsets) == 1:
+            leases.extend(lease_id, lease, deadline)
+            continue
+        own = Lease(lease.worker, lease.secret, deadline, array("Q", [offset]))
+        own.origin = lease_id
+        leases.settle(lease_id, lease, mask, None)
+        leases.add(group.next_lease, own)
+        group.next_lease = LeaseId(group.next_lease + 1)
+    return commands.Retimed(tuple([statuses[offset] for offset in op.offsets]), deadline)
 
 
 def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redriven:

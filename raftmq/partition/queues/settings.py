@@ -91,11 +91,15 @@ class QueueSettings:
     without limit."""
     priority_turns: int = 0
     """One of so many deliveries is of the oldest ready record, whatever its priority and lane. 0: none."""
+    late_acks: bool = False
+    """An acknowledgement counts after its lease has ended, unless the record is leased again."""
 
     @property
     def needs_sweeps(self) -> bool:
         """Whether only nodes understand them that know ``commands.Sweep``."""
-        return bool(self.parks_expired or self.parks_overflowed or self.deliveries_max or self.priority_turns)
+        return any(
+            (self.parks_expired, self.parks_overflowed, self.deliveries_max, self.priority_turns, self.late_acks)
+        )
 
     @property
     def age(self) -> tuple[int, int, int]:

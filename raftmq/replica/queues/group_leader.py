@@ -32,13 +32,12 @@ from raftmq.errors import (
     QueuePaused,
     RaftmqError,
 )
-from raftmq.ids import LeaseId, Offset, QueueId, Tick
+from raftmq.ids import Offset, QueueId, Tick
 from raftmq.metadata.queue_groups import QueueGroupRecord
 from raftmq.partition.queues import commands
 from raftmq.partition.queues.commands import (
     GRANT_MAX,
     Configure,
-    Extended,
     Grant,
     Granted,
     QueueAnswer,
@@ -52,12 +51,11 @@ from raftmq.partition.queues.group import QueueCounter, QueueGroup
 from raftmq.partition.queues.records import Processed
 from raftmq.replica.append import Ack
 from raftmq.replica.partition_leader import AlreadyProcessed
-from raftmq.replica.queues import peek, reserving
+from raftmq.replica.queues import peek, settling
 from raftmq.replica.queues.lookahead import Lookahead
 from raftmq.replica.queues.pending_receives import NOTHING, PendingReceive
 from raftmq.replica.queues.requests import (
     Delivery,
-    ExtendRequest,
     GroupDepth,
     PublishRequest,
     Received,
@@ -145,7 +143,7 @@ class QueueGroupLeader:
         """
         if request.leaves:
             self._leave(request.worker)
-            return Received(b"", 0, 0, [], self._ready())
+            return Received(b"", 0, 0, [], self.ready)
         loop, retries = asyncio.get_running_loop(), self.leader.receive_retries
         arrived = loop.time()
         pending = retries.repeat(self.queue, request.attempt_id) if request.attempt_id else None
@@ -173,9 +171,11 @@ class QueueGroupLeader:
                 timer.cancel()
         waited_ms = floor((pending.proposed - arrived) * 1000)  # below 0: the lease is older than this call
         lease_ms = max(0, pending.request.lease_ms + min(0, waited_ms))
-        return Received(secret, lease_ms, max(0, waited_ms), deliveries, self._ready())
+        return Received(secret, lease_ms, max(0, waited_ms), deliveries, self.ready)
 
-    def _ready(self) -> int:
+    @property
+    def ready(self) -> int:
+        """Messages that are ready or unseen."""
         state = self.state
         return 0 if state is None else state.ready + self.leader.next_offset - state.frontier
 
@@ -279,25 +279,10 @@ class QueueGroupLeader:
         if request.undelivered and not self.leader.settings_context().has_sweeps:
             request = replace(request, undelivered=False)
         answers = await self.leader.execute_all(request.ops(self.queue, leases), request.timeout_ms)
-        statuses = reserving.statuses_of(len(tokens), leases, answers)
+        statuses = settling.statuses_of(len(tokens), leases, answers)
         if Status.DUPLICATE in statuses and self.state is not None:
-            reserving.repeat_answers(self.state, request, statuses)
+            settling.repeat_answers(self.state, request, statuses)
         return statuses
-
-    async def extend(self, request: ExtendRequest) -> tuple[list[Status], int | None]:
-        """A status for each message, and for how many milliseconds from now the shortest of the extended leases lasts;
-        None: none was extended."""
-        leases = by_lease(request.tokens)
-        ops = [commands.Extend(self.queue, LeaseId(lease), secret, request.lease_ms) for lease, secret in leases]
-        answers = await self.leader.execute_all(ops, request.timeout_ms)
-        statuses = [Status.LEASE_EXPIRED] * len(request.tokens)
-        deadlines: list[int] = []
-        for answer, positions in zip(answers, leases.values(), strict=True):
-            if isinstance(answer, Extended):
-                deadlines.append(answer.deadline)
-                for position in positions:
-                    statuses[position] = Status.OK
-        return statuses, max(0, min(deadlines) - self.leader.stamp()[0]) if deadlines else None
 
     async def publish(self, request: PublishRequest) -> Ack | list[int]:
         """Acknowledge messages and append a batch, as one entry. Returns instead which of the messages have a processed
@@ -359,7 +344,7 @@ class QueueGroupLeader:
         log_tick, wall_ms = self.leader.stamp()
         return depth._replace(breaker_until_ms=wall_ms + until - log_tick, is_trying=until <= log_tick)
 
-    counted, reserve = peek.counted, reserving.reserve
+    counted, reserve, extend = peek.counted, settling.reserve, settling.extend
     peek, routed, redrive, drop_parked = peek.peek, peek.routed, peek.redrive, peek.drop_parked
 
     async def cancel(self, offset: Offset, timeout_ms: int) -> bool:
@@ -436,11 +421,18 @@ class QueueGroupLeader:
                 self._is_held = True
                 return
             fitting = max(1, pending.request.bytes // self.leader.records.mean_bytes)
-            count = min(pending.request.messages, fitting, share, GRANT_MAX)
-            left -= count
+            run_max = self._run_max(pending) or 1
+            count = min(pending.request.messages, fitting, share * run_max, GRANT_MAX)
+            left -= -(-count // run_max)
             self._pending.remove(pending)
             self.sweeper.before_grant(state, pending)
             self._grant(pending, count)
+
+    def _run_max(self, call: PendingReceive) -> int:
+        """As ``Grant.run_max``."""
+        run_max = call.request.run_max
+        is_wanted = run_max > 1 and self.record.settings.ordered_by_key
+        return run_max if is_wanted and self.leader.settings_context().has_sweeps else 0
 
     def _answer_due(self, state: QueueGroup | None) -> None:
         """End calls whose time to wait is over, and for which nothing is in flight."""
@@ -485,7 +477,8 @@ class QueueGroupLeader:
 
         pending.proposed = asyncio.get_running_loop().time()
         request = pending.request
-        self.leader.submit(Grant(self.queue, request.worker, count, secret, request.lease_ms), done)
+        grant = Grant(self.queue, request.worker, count, secret, request.lease_ms, self._run_max(pending))
+        self.leader.submit(grant, done)
 
     def close(self, error: RaftmqError) -> None:
         """Fail pending calls with `error`, and those with a grant in flight if they get nothing by it."""

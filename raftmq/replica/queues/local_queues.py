@@ -53,6 +53,11 @@ class LocalQueues:
         await until_serving(self._partitions.replicas, self.clock, partition, Tick(self.clock.tick() + SERVING_MS))
         return self.leader(partition).group(record)
 
+    def ready(self, partition: GroupId, record: QueueGroupRecord) -> int:
+        """How many messages a group has that are ready or unseen; 0, and no error, where it is not served here."""
+        replica = self._partitions.replicas.led.get(partition)
+        return self.leader(partition).group(record).ready if replica is not None and replica.can_serve() else 0
+
     def leader(self, partition: GroupId) -> QueueLeader:
         """Of a partition that serves."""
         replica = led(self._partitions.replicas, partition)

@@ -35,6 +35,8 @@ class ReceiveRequest:
     """A repeated call under the same id gets the same messages, if the first answer was lost. Empty: no repetition."""
     leaves: bool = False
     """The worker is gone: it takes nothing, by this call or by those that wait."""
+    run_max: int = 0
+    """Most messages of one key, in a group ordered by key; 0: one."""
 
 
 class Delivery(NamedTuple):
@@ -129,6 +131,8 @@ class ExtendRequest:
     tokens: Sequence[DeliveryToken]
     lease_ms: int
     timeout_ms: int
+    alone: bool = False
+    """Only for these messages, and also if that is sooner than before."""
 
 
 @frozen

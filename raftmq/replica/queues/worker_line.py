@@ -20,8 +20,8 @@ class WorkerLine:
     """Workers in the order of their arrival; the first is active. Times are seconds of the loop's clock."""
 
     def __init__(self, leases: Leases) -> None:
-        holders = [lease.worker for _, lease in leases if lease.outstanding]
-        self._gone_at: dict[str, float] = dict.fromkeys(holders[-1:], inf)
+        granted = sorted((lease.origin or number, lease.worker) for number, lease in leases if lease.outstanding)
+        self._gone_at: dict[str, float] = {worker: inf for _, worker in granted[-1:]}
         """When each loses its place; inf: it is busy."""
 
     @property

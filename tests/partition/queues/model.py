@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 
 from raftmq.partition.queues.commands import Cause, SettleKind, Status
 from raftmq.partition.queues.settings import AtEnd, Ordering, QueueSettings
@@ -32,6 +33,7 @@ class Lease:
     secret: bytes
     deadline: int
     said: dict[int, SettleKind | str | None]
+    origin: int = 0
 
 
 @dataclass
@@ -110,13 +112,21 @@ class Model:
         self.lane = min([lane for lane in lanes if lane > self.lane] or lanes)
         return next(offset for offset in ready if self.records[offset].lane == self.lane)
 
+    def run(self, first: int) -> list[int]:
+        """A ready record, and those that may go along with it."""
+        behind = [at for at in self.waiting if self.records[at].key == self.records[first].key]
+        return [first, *takewhile(lambda at: self.is_due(at) and not 0 < self.records[at].expires <= self.wall, behind)]
+
     def token(self, lease: int, offset: int) -> tuple[Lease, SettleKind | str | None] | None:
-        known = self.lease(lease)
+        known = self.lease(self.holder(lease, offset), is_named=self.holder(lease, offset) == lease)
         return None if known is None or offset not in known.said else (known, known.said[offset])
 
-    def lease(self, number: int) -> Lease | None:
+    def holder(self, lease: int, offset: int) -> int:
+        return next((at for at, own in self.leases.items() if own.origin == lease and offset in own.said), lease)
+
+    def lease(self, number: int, *, is_named: bool = True) -> Lease | None:
         known = self.leases.get(number)
-        return None if known is None or known.deadline <= self.tick else known
+        return None if known is None or known.deadline <= self.tick or (is_named and known.origin) else known
 
     # -- events ------------------------------------------------------------------------------------------------------
 
@@ -202,22 +212,23 @@ class Model:
 
     # -- ops ---------------------------------------------------------------------------------------------------------
 
-    def grant(self, most: int, secret: bytes, lease_ms: int) -> tuple[int, list[tuple[int, int, int]]]:
+    def grant(self, most: int, secret: bytes, lease_ms: int, run_max: int) -> tuple[int, list[tuple[int, int, int]]]:
         """(lease, (offset, attempt, failures) of each record)."""
         settings = self.settings
         if settings.breaker_failures and self.shut_until:
             most = 0 if self.tick < self.shut_until or self.at("leased") else 1
         taken: list[tuple[int, int, int]] = []
-        count = min(most, len(self.ready))
-        for number in range(self.delivered + 1, self.delivered + 1 + count):
-            is_turn = settings.priority_turns and number % settings.priority_turns == 0
-            offset = self.ready[0] if is_turn else self.next_one()
-            record = self.records[offset]
-            if self.late["expiry"] and 0 < record.expires <= self.wall:
-                record.place = "too late"
-                continue
-            taken.append((offset, record.deliveries + 1, record.failures if record.deliveries else 0))
-            record.place = "leased"
+        count = 0
+        while count < most and self.ready:
+            is_turn = settings.priority_turns and (self.delivered + count + 1) % settings.priority_turns == 0
+            for offset in self.run(self.ready[0] if is_turn else self.next_one())[: min(run_max or 1, most - count)]:
+                count += 1
+                record = self.records[offset]
+                if self.late["expiry"] and 0 < record.expires <= self.wall:
+                    record.place = "too late"
+                    continue
+                taken.append((offset, record.deliveries + 1, record.failures if record.deliveries else 0))
+                record.place = "leased"
         for offset in self.at("too late"):
             self.lose(offset, "EXPIRED")
         self.delivered += len(taken)
@@ -247,12 +258,16 @@ class Model:
         was_seen: bool,
     ) -> Status:  # fmt: skip
         found = self.token(number, offset)
-        if found is None or found[0].secret != secret:
-            return LATE
-        lease, said = found
-        if said is not None:
-            return DUPLICATE if said is verdict else LATE
-        lease.said[offset] = verdict
+        if found is not None and found[0].secret == secret and found[1] is verdict:
+            return DUPLICATE
+        if found is not None and found[0].secret == secret and found[1] is None:
+            found[0].said[offset] = verdict
+        else:
+            known = self.records.get(offset) if 0 < number < self.next_lease else None
+            if known is None or verdict is not SettleKind.ACK or not self.settings.late_acks:
+                return LATE
+            if known.place in ("closed", "leased") or not known.deliveries:
+                return DUPLICATE if known.place == "closed" else LATE
         record = self.records[offset]
         if verdict is SettleKind.ACK:
             record.place = "closed"
@@ -266,7 +281,7 @@ class Model:
         self.back(offset)
         status = OK
         if verdict is SettleKind.RETRY:
-            status = self.fail(offset, "TOO_MANY_FAILURES", "e", delay, number << 32 ^ offset)
+            status = self.fail(offset, "TOO_MANY_FAILURES", "e", delay, self.holder(number, offset) << 32 ^ offset)
         elif verdict is SettleKind.PARK:
             self.park(offset, "", "e")
         elif was_seen:
@@ -275,6 +290,8 @@ class Model:
         return status
 
     def reserve(self, number: int, secret: bytes, offsets: Sequence[int], producer: int) -> list[Status]:
+        if len(offsets) > 1 and any(own.origin == number for own in self.leases.values()):
+            return [self.reserve(number, secret, [offset], producer)[0] for offset in offsets]
         taken: list[int] = []
         mine = [at for call in self.reserved.get(producer, ()) for at in call]
         statuses = []
@@ -292,6 +309,19 @@ class Model:
             self.next_lease += 1
             self.reserved.setdefault(producer, []).append(sorted(taken))
         return statuses
+
+    def retime(self, number: int, offsets: Sequence[int], lease_ms: int) -> list[Status]:
+        statuses = dict.fromkeys(offsets, LATE)
+        for offset in statuses:
+            found = self.token(number, offset)
+            if found is not None and found[1] is None:
+                lease, statuses[offset] = found[0], OK
+                if len(lease.said) > 1:
+                    lease.said[offset] = "moved"
+                    lease = self.leases[self.next_lease] = Lease(lease.secret, 0, {offset: None}, number)
+                    self.next_lease += 1
+                lease.deadline = self.tick + lease_ms
+        return [statuses[offset] for offset in offsets]
 
     def end(self, producer: int, *, commit: bool) -> None:
         for call in self.reserved.pop(producer, ()):

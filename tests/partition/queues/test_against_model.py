@@ -34,6 +34,7 @@ SETTINGS = st.builds(
     redrives_max=st.sampled_from([0, 2]),
     rules=st.sampled_from([RULES, RULES, 0]),
     retention=st.sampled_from([QueueRetention.KEEP, QueueRetention.KEEP, QueueRetention.DELETE_ON_ACK]),
+    late_acks=st.booleans(),
     parks_expired=st.booleans(),
     parks_overflowed=st.booleans(),
     deliveries_max=st.sampled_from([0, 0, 1, 2]),
@@ -116,19 +117,20 @@ class QueueAgainstModel(RuleBasedStateMachine):
         assert partition.ask(op, elapsed) == DONE
         assert partition.group.frontier == model.frontier
 
-    @rule(most=st.integers(1, 9), lease_ms=st.sampled_from([0, 10, 35]), elapsed=ELAPSED)
-    def grant(self, most: int, lease_ms: int, elapsed: int) -> None:
+    @rule(most=st.integers(1, 9), lease_ms=st.sampled_from([0, 10, 35]), elapsed=ELAPSED, run_max=st.integers(0, 3))
+    def grant(self, most: int, lease_ms: int, elapsed: int, run_max: int = 0) -> None:
         self._pass(elapsed)
-        number, taken = self.model.grant(most, SECRET, lease_ms)
-        granted = self.partition.ask(commands.Grant(GROUP, "w", most, SECRET, lease_ms), elapsed)
+        number, taken = self.model.grant(most, SECRET, lease_ms, run_max)
+        granted = self.partition.ask(commands.Grant(GROUP, "w", most, SECRET, lease_ms, run_max), elapsed)
         assert isinstance(granted, commands.Granted)
         assert granted.lease == number
         assert [(at, granted.attempt(at), granted.failures(at)) for at in granted.offsets] == taken
 
     @rule(data=st.data(), verdict=st.sampled_from([*SettleKind, SettleKind.ACK]), elapsed=ELAPSED)
     def settle(self, data: st.DataObject, verdict: SettleKind, elapsed: int) -> None:
-        number = data.draw(st.sampled_from([*sorted(self.model.leases), self.model.next_lease]), label="lease")
-        known = self.model.leases.get(number, Lease(b"", 0, {0: None}))
+        numbers = [*sorted(self.model.leases), self.model.next_lease, *range(1, self.model.next_lease, 3)]
+        number = data.draw(st.sampled_from(numbers), label="lease")
+        known = self.model.leases.get(number, Lease(b"", 0, dict.fromkeys(self.model.records) or {0: None}))
         offsets = sorted(known.said)
         if data.draw(st.booleans(), label="some"):
             offsets = data.draw(st.lists(st.sampled_from([*offsets, 0]), max_size=4), label="offsets")
@@ -176,6 +178,18 @@ class QueueAgainstModel(RuleBasedStateMachine):
         if lease is not None and is_current:
             lease.deadline = max(lease.deadline, self.model.tick + lease_ms)
             assert answer == commands.Extended(lease.deadline)
+
+    @rule(data=st.data(), lease_ms=st.sampled_from([0, 5, 90]), elapsed=ELAPSED)
+    def retime(self, data: st.DataObject, lease_ms: int, elapsed: int) -> None:
+        self.grant(9, 35, 0)
+        number = data.draw(st.sampled_from([max(1, self.model.next_lease - 1), *sorted(self.model.leases)]))
+        known = self.model.leases.get(number, Lease(b"", 0, {}))
+        offsets = data.draw(st.lists(st.sampled_from([*known.said, 0]), min_size=1, max_size=3), label="offsets")
+        self._pass(elapsed)
+        expected = commands.Retimed(tuple(self.model.retime(number, offsets, lease_ms)), self.model.tick + lease_ms)
+        assert (
+            self.partition.ask(commands.Retime(GROUP, LeaseId(number), SECRET, offsets, lease_ms), elapsed) == expected
+        )
 
     @rule(data=st.data(), elapsed=ELAPSED)
     def redrive(self, data: st.DataObject, elapsed: int) -> None:

@@ -8,16 +8,8 @@ import pytest
 
 from raftmq.ids import LeaseId
 from raftmq.internal.v1 import queues_pb2
-from raftmq.partition.queues.commands import (
-    QueueCommand,
-    Resume,
-    Settle,
-    Settled,
-    SettleKind,
-    Status,
-    add_settles,
-    command_to_proto,
-)
+from raftmq.partition.queues.codec import add_settles, command_to_proto
+from raftmq.partition.queues.commands import QueueCommand, Resume, Settle, Settled, SettleKind, Status
 from raftmq.partition.queues.settings import QueueSettings
 from raftmq.records.batch import VERDICTS_VERSION, merge_header
 from raftmq.records.entry import LogEntry

@@ -1,5 +1,7 @@
-"""Acknowledging messages in transactions: they are reserved for the end, which decides in the same log. And what
-became of each message of a request."""
+"""Acknowledging messages in transactions, giving their leases other ends, and what became of each message of a request.
+
+Messages of a transaction are reserved for its end, which decides in the same log.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +10,23 @@ from typing import TYPE_CHECKING
 
 from raftmq.errors import NotReady, PreconditionFailed
 from raftmq.ids import LeaseId
-from raftmq.partition.queues.commands import QueueAnswer, Refusal, Refused, Reserve, Settled, SettleKind, Status
+from raftmq.partition.queues.commands import (
+    Extend,
+    Extended,
+    QueueAnswer,
+    Refusal,
+    Refused,
+    Reserve,
+    Retime,
+    Retimed,
+    Settled,
+    SettleKind,
+    Status,
+)
 from raftmq.partition.queues.group import QueueGroup
 from raftmq.partition.queues.ops import UNWORKED
 from raftmq.partition.queues.settings import AtEnd
-from raftmq.replica.queues.requests import Leases, ReserveRequest, SettleRequest, by_lease
+from raftmq.replica.queues.requests import ExtendRequest, Leases, ReserveRequest, SettleRequest, by_lease
 
 if TYPE_CHECKING:
     from raftmq.replica.queues.group_leader import QueueGroupLeader
@@ -44,6 +58,28 @@ async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Stat
     if Refused(Refusal.FENCED) in answers:
         raise NotReady("the transaction has ended here, or the one before it has not: try again", field="transaction")
     return statuses_of(len(request.tokens), leases, answers)
+
+
+async def extend(group: QueueGroupLeader, request: ExtendRequest) -> tuple[list[Status], int | None]:
+    """A status for each message, and for how many milliseconds from now the shortest of the extended leases lasts;
+    None: none was extended."""
+    leases, tokens = by_lease(request.tokens), request.tokens
+    ops = [
+        Retime(group.queue, LeaseId(lease), secret, [tokens[at].offset for at in positions], request.lease_ms)
+        if request.alone
+        else Extend(group.queue, LeaseId(lease), secret, request.lease_ms)
+        for (lease, secret), positions in leases.items()
+    ]
+    answers = await group.leader.execute_all(ops, request.timeout_ms)
+    statuses = [Status.LEASE_EXPIRED] * len(request.tokens)
+    deadlines: list[int] = []
+    for answer, positions in zip(answers, leases.values(), strict=True):
+        if isinstance(answer, Extended | Retimed):
+            found = answer.statuses if isinstance(answer, Retimed) else [Status.OK] * len(positions)
+            deadlines += [answer.deadline] if Status.OK in found else []
+            for position, status in zip(positions, found, strict=True):
+                statuses[position] = status
+    return statuses, max(0, min(deadlines) - group.leader.stamp()[0]) if deadlines else None
 
 
 def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> list[Status]:

@@ -1,0 +1,95 @@
+"""Leases of single messages, late acknowledgements, and answers with runs of a key or from several partitions. On
+simulated nodes."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+import pytest
+
+from raftmq.broker.fields import milliseconds
+from raftmq.broker.queues.receive import pack_token, unpack_token
+from raftmq.errors import LeaseExpired
+from raftmq.v1 import broker_pb2, types_pb2
+from tests.broker.queue_nodes import Queues, running, values
+
+
+@pytest.fixture
+def queues() -> Iterator[Queues]:
+    with running() as cluster:
+        yield cluster
+
+
+def test_a_message_is_leased_for_longer_or_shorter_than_the_others(queues: Queues) -> None:
+    queues.declare(lease_ms=4_000)
+    queues.send(0, 1, 2, 3)
+    longer, shorter, at_once, _ = queues.take()
+    for message, lease_ms in ((longer, 1_000), (longer, 20_000), (shorter, 2_000), (at_once, 0)):
+        answer = queues.settle_all("Extend", [message], lease=milliseconds(lease_ms), alone=True)
+        assert max(0, lease_ms - 100) <= answer.lease.ToMilliseconds() <= lease_ms
+    for expected in ([2], [1], [3], []):
+        again = queues.take(lease=milliseconds(60_000))
+        assert [(message.offset, message.attempt) for message in again] == [(offset, 2) for offset in expected]
+        queues.pass_time(2)
+    queues.stop(queues.lead)
+    assert queues.ask("Extend", tokens=[longer.token]).failures, "that is about the lease that it has left"
+    for _ in range(2):
+        queues.settle_all("Ack", [longer])
+    assert queues.ask("Ack", tokens=[shorter.token]).failures
+    assert queues.counts().done == 1
+
+
+def test_a_message_with_its_own_lease_has_one_token_only(queues: Queues) -> None:
+    """With two, batches that acknowledge it could be in flight side by side, and the second would halt the replicas."""
+    queues.declare()
+    queues.send(0, 1)
+    message, _ = queues.take()
+    queues.settle_all("Extend", [message], alone=True)
+    lease, offset, secret = unpack_token(message.token)
+    records = [types_pb2.Record(value=b"2")]
+    with pytest.raises(LeaseExpired):
+        queues.ask("AckAndPublish", tokens=[pack_token(0, lease + 1, offset, secret)], records=records)
+    assert queues.ask("AckAndPublish", tokens=[message.token], records=records).receipt.base_offset == 2
+
+
+@pytest.mark.parametrize("late_acks", [False, True])
+def test_a_late_acknowledgement_counts_unless_another_has_the_message(queues: Queues, late_acks: bool) -> None:
+    queues.declare(late_acks=late_acks, lease_ms=1_000)
+    queues.send(0, 1)
+    tokens = [message.token for message in queues.take()]
+    queues.pass_time(1)
+    assert values(queues.take(1, lease=milliseconds(60_000))) == [0]
+    for _ in range(2):
+        refused = [failure.position for failure in queues.ask("Ack", tokens=tokens).failures]
+        assert refused == ([0] if late_acks else [0, 1])
+    assert values(queues.take()) == ([] if late_acks else [1])
+
+
+def test_several_messages_of_a_key_come_at_once_and_the_next_when_all_are_settled(queues: Queues) -> None:
+    queues.declare(ordered_by_key=True)
+    queues.send(0, 1, key=b"ann")
+    queues.send(10, key=b"bob")
+    queues.send(2, 3, 4, key=b"ann")
+    run = queues.take(key_run_max=3)
+    assert values(run) == [0, 1, 2, 10]
+    queues.settle_all("Ack", run[:1])
+    queues.settle_all("Release", run[1:2])
+    assert queues.take(key_run_max=3) == []
+    queues.settle_all("Release", run[2:3])
+    assert values(queues.take(key_run_max=10)) == [1, 2, 3, 4]
+
+
+def test_one_call_takes_what_is_ready_in_all_partitions_of_its_node(queues: Queues) -> None:
+    topic = queues.create_topic("wide", partitions=9)
+    queues.declare("wide")
+    here = [one.partition for one in topic.partitions if queues.leader(one.group) == queues.lead]
+    assert len(here) == 3
+    for partition in here * 3:
+        request = broker_pb2.ProduceRequest(topic="wide", partition=partition, records=[types_pb2.Record()])
+        queues.call("Broker/Produce", request)
+    first = queues.take(2, "wide", fill=True)
+    filled = queues.take(6, "wide", fill=True)
+    assert (len(first), len(filled), len({message.partition for message in filled})) == (2, 6, 3)
+    queues.settle_all("Release", filled, "wide")
+    assert len(Counter(message.partition for message in queues.take(10, "wide"))) == 1, "only where it is asked for"
