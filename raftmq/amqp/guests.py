@@ -72,8 +72,12 @@ class _Guest:
         if taken:  # the answer was lost
             return [message for message in taken if message.token in self.held]
         if not wait_ms:
-            if (message := (await self.queue.get())[0]) is not None:
+            self._room, self._room_bytes = count, BATCH_BYTES
+            if self.is_consumer:  # in its turn
+                self.queue.feed()
+            elif (message := (await self.queue.get())[0]) is not None:
                 self.take([message])
+            self._room = 0
             return taken
         self._answered.set()
         answered = self._answered = asyncio.Event()

@@ -16,7 +16,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from functools import partial
+from typing import NamedTuple, Protocol, TypeVar
 
 import structlog
 
@@ -29,6 +30,7 @@ _log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 RECEIVE_MAX = 1_000
+"""Messages of one call, and acknowledgements that go along with it."""
 TOKENS_MAX = 10_000
 WAIT_MS = 10_000
 EXTEND_EVERY_S = LEASE_MS / 5_000
@@ -40,6 +42,14 @@ BURIAL_S = 1.0
 GATHER_S = 0.01
 
 
+class Received(NamedTuple):
+    messages: list[Message]
+    ready: int
+    """How many more there are."""
+    late: int = 0
+    """Acknowledgements that came too late."""
+
+
 class Source(Protocol):
     """Where the messages are. All of it raises RaftmqError."""
 
@@ -47,8 +57,10 @@ class Source(Protocol):
     def identity(self) -> object:
         """Differs from that of another queue of the same name."""
 
-    async def receive(self, worker: str, attempt: str, count: int, wait_ms: int) -> tuple[list[Message], int]:
-        """Lease messages, and tell how many more are ready. The same `attempt` again gets the same messages."""
+    async def receive(
+        self, worker: str, attempt: str, count: int, wait_ms: int, acks: Sequence[bytes] = ()
+    ) -> Received:
+        """Acknowledge `acks`, and lease messages. The same `attempt` again gets the same messages."""
 
     async def leave(self, worker: str) -> None:
         """End the worker's wait."""
@@ -94,7 +106,11 @@ class LeasedQueue(Queue):
         self._settled = Progress()
         self._returned = 0
         """How far that has to come for all messages to be back that were put back."""
+        self._sending = asyncio.Lock()
+        """Held while verdicts are under way: so they become safe in their order."""
         self._is_waiting = False
+        self._has_backlog = False
+        """More messages were ready when the last ones were leased."""
         self._wanted = asyncio.Event()
         self._gathering: tuple[asyncio.Event, asyncio.TimerHandle] | None = None
         self._pulling: asyncio.Task[None] | None = None
@@ -124,6 +140,7 @@ class LeasedQueue(Queue):
                 if self._settled.ended < self._returned:  # they come before the next ones
                     await self._settled.reached(self._returned)
                 elif self._surplus or not self.consumers.room(1):
+                    self._send_verdicts()
                     await self._wait_for_room()
                 else:
                     await self._gathered()
@@ -134,7 +151,8 @@ class LeasedQueue(Queue):
                 _log.warning("amqp consumers cancelled", queue=self.key, reason=error.reason, detail=error.message)
             self.end()
         finally:
-            self._pulling = None
+            self._pulling, self._has_backlog = None, False
+            self._send_verdicts()
             self._give_back()
 
     def _are_all_busy(self) -> bool:
@@ -162,17 +180,37 @@ class LeasedQueue(Queue):
             self._give_back()
 
     async def _receive(self, room: int) -> None:
-        attempt = secrets.token_hex(8)
-        self._is_waiting = True
-        try:
-            received = await self._patiently(
-                lambda: self.source.receive(self._worker, attempt, room, WAIT_MS), lambda: bool(self.consumers)
-            )
-        finally:
-            self._is_waiting = False
+        if self._has_backlog and self._settling is None and 0 < len(self._verdicts.get(Verdict.ACK, ())) <= RECEIVE_MAX:
+            received = await self._acknowledge_and_receive(room)
+        else:
+            self._send_verdicts()
+            self._has_backlog, self._is_waiting = False, True
+            try:
+                received = await self._ask(room, WAIT_MS)
+            finally:
+                self._is_waiting = False
+        self._has_backlog = received is not None and received.ready > 0
         if received is not None:
-            self._surplus += self._hold(received[0])
+            self._surplus += self._hold(received.messages)
             self.feed()
+
+    async def _acknowledge_and_receive(self, room: int) -> Received | None:
+        """One call, and one entry of the log. It does not wait for messages: the acknowledgements would, too."""
+        async with self._sending:
+            messages, begun, received = self._verdicts.pop(Verdict.ACK), self._settled.begun, None
+            try:
+                received = await self._ask(room, 0, [message.token for message in messages])
+            finally:
+                if received is None:
+                    self._verdicts.setdefault(Verdict.ACK, []).extend(messages)
+            if received is not None:
+                self._is_safe(Verdict.ACK, messages, received.late)
+                self._settled.reach(begun)
+            return received
+
+    def _ask(self, room: int, wait_ms: int, acks: Sequence[bytes] = ()) -> Awaitable[Received | None]:
+        ask = partial(self.source.receive, self._worker, secrets.token_hex(8), room, wait_ms, acks)
+        return self._patiently(ask, lambda: bool(self.consumers))
 
     async def _patiently(self, ask: Callable[[], Awaitable[T]], is_wanted: Callable[[], bool]) -> T | None:
         """The answer, however often it has to be asked for. None: it is wanted no more. Raises what will not pass."""
@@ -229,18 +267,28 @@ class LeasedQueue(Queue):
         self._settled.begun += 1
         if verdict is Verdict.REQUEUE or verdict is Verdict.UNDELIVERED:
             self._returned = self._settled.begun
-        if self._settling is None:
+        if verdict is Verdict.ACK and self._has_backlog and self._pulling is not None:
+            self._wanted.set()  # it goes along with the next call for messages
+        else:
+            self._send_verdicts()
+
+    def _send_verdicts(self) -> None:
+        if self._settling is None and self._verdicts:
             self._settling = self._parts.spawn(self._settle_all())
 
     async def _settle_all(self) -> None:
         try:
             while self._verdicts:
                 await self._gathered()
-                verdicts, self._verdicts, begun = self._verdicts, {}, self._settled.begun
-                for verdict, messages in verdicts.items():
-                    for at in range(0, len(messages), TOKENS_MAX):
-                        await self._settle(verdict, messages[at : at + TOKENS_MAX])
-                self._settled.reach(begun)
+                async with self._sending:
+                    verdicts, self._verdicts, begun = self._verdicts, {}, self._settled.begun
+                    for verdict, messages in verdicts.items():
+                        for at in range(0, len(messages), TOKENS_MAX):
+                            await self._settle(verdict, messages[at : at + TOKENS_MAX])
+                    self._settled.reach(begun)
+                if self._has_backlog and self._pulling is not None and self._verdicts.keys() == {Verdict.ACK}:
+                    self._wanted.set()
+                    return
         finally:
             self._settling = None
 
@@ -250,6 +298,10 @@ class LeasedQueue(Queue):
             late = await self._patiently(lambda: self.source.settle(verdict, tokens), lambda: not self.is_gone)
         except RaftmqError as error:
             late = 0 if isinstance(error, NotFound) else len(tokens)
+        self._is_safe(verdict, messages, late or 0)
+
+    def _is_safe(self, verdict: Verdict, messages: Sequence[Message], late: int) -> None:
+        """The source has answered; for `late` of them, that their leases were over."""
         if late and verdict is Verdict.ACK:
             self._parts.messages["acknowledged_late"] += late
             for tell in dict.fromkeys(message.too_late for message in messages if message.too_late):
@@ -294,13 +346,14 @@ class LeasedQueue(Queue):
         if self._leaving is not None:
             await asyncio.wait({self._leaving})
         self._give_back()
+        self._send_verdicts()
         await self._settled.reached(self._returned)
 
     async def get(self) -> tuple[Message | None, int]:
         await self._until_all_is_there()  # the acknowledgement of the one before may go along with it
         worker, attempt = self._new_worker(), secrets.token_hex(8)
         received = await self._patiently(lambda: self.source.receive(worker, attempt, 1, 0), lambda: not self.is_gone)
-        messages, ready = received or ([], 0)
+        messages, ready, _ = received or Received([], 0)
         if "x-single-active-consumer" in self.declared.arguments:
             with suppress(RaftmqError):
                 await self.source.leave(worker)

@@ -9,6 +9,7 @@ from typing import Any
 
 from raftmq.amqp.directory import Home
 from raftmq.amqp.envelopes import Envelope
+from raftmq.amqp.leased_queue import Received
 from raftmq.amqp.outbox import Outbox
 from raftmq.amqp.parts import Parts
 from raftmq.amqp.queue import Message, Receipt, Verdict
@@ -92,12 +93,15 @@ class RemoteQueue:
         answer = await self._node.ask(CALL, request.SerializeToString(), CALL_MS + request.wait_ms)
         return amqp_pb2.QueueCallResponse.FromString(answer)
 
-    async def receive(self, worker: str, attempt: str, count: int, wait_ms: int) -> tuple[list[Message], int]:
+    async def receive(
+        self, worker: str, attempt: str, count: int, wait_ms: int, acks: Sequence[bytes] = ()
+    ) -> Received:
+        late = await self.settle(Verdict.ACK, acks) if acks else 0
         response = await self.ask(Call.RECEIVE, worker=worker, attempt_id=attempt, count=count, wait_ms=wait_ms)
         taken = [
             Message(Envelope.parse(one.envelope), one.body, one.deliveries, one.token) for one in response.messages
         ]
-        return taken, response.count
+        return Received(taken, response.count, late)
 
     async def leave(self, worker: str) -> None:
         await self.ask(Call.LEAVE, worker=worker)

@@ -14,6 +14,7 @@ from typing import Any
 
 from raftmq.amqp.declarations import AT_ONCE_MS, GROUP, LEASE_MS, Declared, from_label
 from raftmq.amqp.envelopes import Envelope
+from raftmq.amqp.leased_queue import Received
 from raftmq.amqp.outbox import BATCH_BYTES, BATCH_MAX, Outbox
 from raftmq.amqp.parts import CALL_MS, Parts
 from raftmq.amqp.queue import Message, Receipt, Verdict
@@ -156,17 +157,23 @@ class Topic(Outbox[_Item]):
         request.topic, request.group = self._name, GROUP
         return await self._parts.call(method, request, CALL_MS + wait_ms, self._only_group())
 
-    async def receive(self, worker: str, attempt: str, count: int, wait_ms: int) -> tuple[list[Message], int]:
+    async def receive(
+        self, worker: str, attempt: str, count: int, wait_ms: int, acks: Sequence[bytes] = ()
+    ) -> Received:
         request = queue_pb2.ReceiveRequest(worker=worker, max_messages=count, lease=_LEASE)
         request.max_wait.FromMilliseconds(wait_ms)
+        late = 0
         if self._only_group() is not None:
             request.partition, request.attempt_id = 0, attempt
+            request.acks.extend(acks)
+        elif acks:
+            late = await self.settle(Verdict.ACK, acks)
         response: queue_pb2.ReceiveResponse = await self._ask("Queue.Receive", request, wait_ms)
         name, messages = self.declared.name, []
         for message in response.messages:
             record = message.record
             messages.append(Message(envelope_of(record, name), record.value, message.attempt - 1, message.token))
-        return messages, response.ready
+        return Received(messages, response.ready, late + len(response.acked.failures))
 
     async def leave(self, worker: str) -> None:
         await self._ask("Queue.Receive", queue_pb2.ReceiveRequest(worker=worker, leave=True))
