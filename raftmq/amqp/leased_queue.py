@@ -24,7 +24,7 @@ import structlog
 from raftmq.amqp.declarations import LEASE_MS, Declared
 from raftmq.amqp.parts import PAUSE_S, Parts, Progress
 from raftmq.amqp.queue import Message, Queue, Taker, Verdict
-from raftmq.errors import NotFound, RaftmqError
+from raftmq.errors import NotFound, QueuePaused, RaftmqError
 
 _log = structlog.get_logger(__name__)
 
@@ -180,37 +180,35 @@ class LeasedQueue(Queue):
             self._give_back()
 
     async def _receive(self, room: int) -> None:
+        ask = partial(self.source.receive, self._worker, secrets.token_hex(8), room)
+        received = None
         if self._has_backlog and self._settling is None and 0 < len(self._verdicts.get(Verdict.ACK, ())) <= RECEIVE_MAX:
-            received = await self._acknowledge_and_receive(room)
-        else:
-            self._send_verdicts()
+            with suppress(RaftmqError):  # then each of the two is repeated by itself
+                received = await self._along_with_acknowledgements(ask)
+        if received is None:
             self._has_backlog, self._is_waiting = False, True
+            self._send_verdicts()
             try:
-                received = await self._ask(room, WAIT_MS)
+                received = await self._patiently(partial(ask, WAIT_MS), lambda: bool(self.consumers))
             finally:
                 self._is_waiting = False
-        self._has_backlog = received is not None and received.ready > 0
         if received is not None:
+            self._has_backlog = received.ready > 0
             self._surplus += self._hold(received.messages)
             self.feed()
 
-    async def _acknowledge_and_receive(self, room: int) -> Received | None:
+    async def _along_with_acknowledgements(self, ask: Callable[[int, list[bytes]], Awaitable[Received]]) -> Received:
         """One call, and one entry of the log. It does not wait for messages: the acknowledgements would, too."""
         async with self._sending:
-            messages, begun, received = self._verdicts.pop(Verdict.ACK), self._settled.begun, None
+            messages, begun = self._verdicts.pop(Verdict.ACK), self._settled.begun
             try:
-                received = await self._ask(room, 0, [message.token for message in messages])
-            finally:
-                if received is None:
-                    self._verdicts.setdefault(Verdict.ACK, []).extend(messages)
-            if received is not None:
-                self._is_safe(Verdict.ACK, messages, received.late)
-                self._settled.reach(begun)
+                received = await ask(0, [message.token for message in messages])
+            except BaseException:
+                self._verdicts.setdefault(Verdict.ACK, []).extend(messages)
+                raise
+            self._is_safe(Verdict.ACK, messages, received.late)
+            self._settled.reach(begun)
             return received
-
-    def _ask(self, room: int, wait_ms: int, acks: Sequence[bytes] = ()) -> Awaitable[Received | None]:
-        ask = partial(self.source.receive, self._worker, secrets.token_hex(8), room, wait_ms, acks)
-        return self._patiently(ask, lambda: bool(self.consumers))
 
     async def _patiently(self, ask: Callable[[], Awaitable[T]], is_wanted: Callable[[], bool]) -> T | None:
         """The answer, however often it has to be asked for. None: it is wanted no more. Raises what will not pass."""
@@ -352,7 +350,13 @@ class LeasedQueue(Queue):
     async def get(self) -> tuple[Message | None, int]:
         await self._until_all_is_there()  # the acknowledgement of the one before may go along with it
         worker, attempt = self._new_worker(), secrets.token_hex(8)
-        received = await self._patiently(lambda: self.source.receive(worker, attempt, 1, 0), lambda: not self.is_gone)
+
+        async def ask() -> Received | None:
+            with suppress(QueuePaused):
+                return await self.source.receive(worker, attempt, 1, 0)
+            return None
+
+        received = await self._patiently(ask, lambda: not self.is_gone)
         messages, ready, _ = received or Received([], 0)
         if "x-single-active-consumer" in self.declared.arguments:
             with suppress(RaftmqError):

@@ -159,11 +159,14 @@ class Publishing:
         return self._publish(*message)
 
     def _expect_allowed(self) -> None:
-        envelope = self._envelope
+        envelope, who = self._envelope, self._connection.session
         if exchange := envelope.exchange:
-            self._connection.session.expect(session.to_publish(own_name(exchange)))
+            who.expect(session.to_publish(own_name(exchange)))
         else:
-            self._connection.session.expect(*(session.to_write(own_name(key)) for key in (envelope.key, *self._keys)))
+            needs = [session.to_write(own_name(key)) for key in (envelope.key, *self._keys)]
+            who.expect(*needs)
+            if not needs[0][1].topic:  # a reply takes no rule of its own
+                who.expect_any_use()
         self._allowed_in = self._parts.cluster.image.version
 
     def _publish(self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int) -> Waiting:

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from raftmq.access.callers import NODE, Caller, by_certificate
-from raftmq.access.rules import Resource
+from raftmq.access.rules import Operation, Resource
 from raftmq.amqp import fields
 from raftmq.amqp.declarations import GROUP
 from raftmq.amqp.parts import CALL_MS, PAUSE_S, Parts
@@ -25,7 +25,7 @@ from raftmq.v1 import admin_pb2, broker_pb2, exchanges_pb2, queue_pb2
 PLAIN, AMQPLAIN, EXTERNAL = "PLAIN", "AMQPLAIN", "EXTERNAL"
 CATCH_UP_MS = 500
 _PRODUCE, _RECEIVE = full_name("Broker.Produce"), full_name("Queue.Receive")
-_USES = (full_name("Broker.ProduceStream"), full_name("Broker.Subscribe"))
+_USES = ((Resource.TOPIC, Operation.READ), (Resource.TOPIC, Operation.WRITE), (Resource.EXCHANGE, Operation.WRITE))
 
 Need = tuple[str, Any]
 """A method, and a request that the caller must be allowed to make."""
@@ -122,12 +122,9 @@ class Session:
 
     def expect_any_use(self) -> None:
         """Raises PermissionDenied for who may neither read nor write anything: such a user gets no room here."""
-        if not any(self._calls.trusts(stream, self.caller) for stream in _USES) and not self._may_publish():
-            raise PermissionDenied(f"{self.caller} may neither read nor write any topic")
-
-    def _may_publish(self) -> bool:
-        exchanges = self._parts.cluster.image.exchanges
-        return any(self._calls.sees(self.caller)(Resource.EXCHANGE, name) for name in exchanges)
+        authorizer = self._calls.authorizer
+        if authorizer is not None and not any(authorizer.permissions.may_with_any(self.caller, *use) for use in _USES):
+            raise PermissionDenied(f"{self.caller} may neither read nor write anything")
 
     def sees(self, resource: Resource, name: str) -> bool:
         return is_made_up(name) or self._calls.sees(self.caller)(resource, name)

@@ -38,7 +38,7 @@ async def test_a_queue_is_the_same_for_raftmqs_own_clients(cluster: LocalCluster
                 headers = dict(message.headers)
             assert (message.value, headers["shop"], headers["raftmq-correlation-id"]) == (b"from amqp", b"eu", b"7")
         async with client.producer(topic.name) as producer:
-            await producer.send(b"from grpc", key=b"k", headers={"content-type": b"a/b", "shop": b"us"})
+            await producer.send(b"from grpc", key=b"k", headers=[("content-type", b"a/b"), ("shop", b"us")])
         got = await until(lambda: rabbit.get("jobs eu"))
         assert (got.body, got.properties.content_type, got.method.routing_key) == (b"from grpc", "a/b", "jobs eu")
         assert got.properties.headers == {"shop": "us", "raftmq-key": "k"}
@@ -76,6 +76,21 @@ async def test_a_dead_letter_waits_until_its_exchange_is_there(cluster: LocalClu
         await rabbit.bind(graves, "amq.fanout")
         await client.queues.alter_group("work", "amqp", dead_letter_exchange="amq.fanout")
         assert (await until(lambda: rabbit.get(graves))).body == b"hard"
+
+
+async def test_a_paused_queue_delivers_nothing_and_takes_acknowledgements(cluster: LocalCluster) -> None:
+    async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
+        await rabbit.declare("paused")
+        await rabbit.publish("paused", b"first", b"second", b"third")
+        await rabbit.consume("paused", prefetch=1)
+        first = await rabbit.delivery()
+        await client.queues.alter_group("paused", "amqp", paused=True)
+        await rabbit.exchange("known-everywhere-behind-the-pause")
+        rabbit.send(Basic.Ack(first.tag))
+        assert (await rabbit.get("paused"), await rabbit.count("paused")) == (None, 2)
+        assert (await client.queues.describe_group("paused", "amqp"))[1][0].acked == 1
+        await client.queues.alter_group("paused", "amqp", paused=False)
+        assert (await rabbit.delivery()).body == b"second"
 
 
 async def test_replies_find_their_caller_through_any_node(cluster: LocalCluster) -> None:

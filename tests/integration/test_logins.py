@@ -33,6 +33,7 @@ import raftmq
 from raftmq.cli.bench.connecting import dialled
 from raftmq.cli.runtime import TLS_VARIABLE
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.client.access_rules import AccessRule
 from raftmq.client.login import read_password
 from raftmq.config import ClusterConfig, dump, load
 from raftmq.errors import PermissionDenied, Unauthenticated
@@ -339,8 +340,8 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
     trusted, certified = (ssl.create_default_context(cafile=certificates / "ca.pem") for _ in range(2))
     certified.load_cert_chain(home.admin)
     rules = [
-        raftmq.AccessRule("rabbit", "topic", "mine.*", allow=("create", "read", "write")),
-        raftmq.AccessRule("rabbit", "group", "amqp", allow=("read",)),
+        AccessRule("rabbit", "topic", "mine.*", allow=("create", "read", "write")),
+        AccessRule("rabbit", "group", "amqp", allow=("read",)),
     ]
     async with AsyncExitStack() as stack:
         admin = await stack.enter_async_context(raftmq.connect(home.addresses[0], tls=home.admin))
