@@ -28,7 +28,9 @@ UNREAD_VERSION = 5
 """Of commands that delete offsets beside members."""
 TRANSACTION_VERSION = 6
 """Of commands with a commit in a transaction, or with the end of one."""
-_VERSIONS = range(VERSION, TRANSACTION_VERSION + 1)
+NUMBERED_VERSION = 7
+"""Of commands with an end that has a number."""
+_VERSIONS = range(VERSION, NUMBERED_VERSION + 1)
 
 
 @frozen
@@ -86,6 +88,8 @@ class EndTransaction:
     commit: bool
     is_new_epoch: bool = False
     """The transaction was of an earlier epoch: one that is open in this one is the next, and is not meant."""
+    number: int = 0
+    """Tells them apart where the epoch stays: see ``transactions.transaction.End``."""
 
 
 @frozen
@@ -171,6 +175,8 @@ GroupsCommand = Trim | Changes
 def version_of(command: GroupsCommand) -> int:
     """The one version in which `command` may be proposed, once the cluster version allows it."""
     changes = command.changes if isinstance(command, Changes) else ()
+    if any(isinstance(change, EndTransaction) and change.number for _, change in changes):
+        return NUMBERED_VERSION
     if any(isinstance(change, EndTransaction) or _is_transactional(change) for _, change in changes):
         return TRANSACTION_VERSION
     if any(isinstance(change, DeleteOffsets) and change.unread_in for _, change in changes):

@@ -209,9 +209,11 @@ class GroupsMachine(StateMachine):
         group = self.groups.get(name)
         return group is not None and bool(group.pending.of(producer_id))
 
-    def _use(self, name: str, producer_id: ProducerId, epoch: int, entry: LogEntry) -> None:
-        self.producers.pop((name, producer_id), None)
-        self.producers[name, producer_id] = ProducerEpoch(epoch, entry.log_tick)
+    def _use(self, name: str, producer_id: ProducerId, epoch: int, entry: LogEntry, number: int = 0) -> None:
+        """`number`: of the end that the entry brings."""
+        known = self.producers.pop((name, producer_id), None)
+        last_end = known.last_end if known is not None and known.epoch == epoch else 0
+        self.producers[name, producer_id] = ProducerEpoch(epoch, entry.log_tick, number or last_end)
         self._dirty_producers.add((name, producer_id))
 
     def _end_transaction(self, name: str, end: commands.EndTransaction, entry: LogEntry) -> None:
@@ -219,9 +221,11 @@ class GroupsMachine(StateMachine):
         producer_id, group = end.producer_id, self.groups.get(name)
         known = self.producers.get((name, producer_id))
         is_open = self._is_open(name, producer_id)
-        if known and known.knows_end(end.producer_epoch, is_new_epoch=end.is_new_epoch, is_open=is_open):
+        if known and known.knows_end(
+            end.producer_epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_open=is_open
+        ):
             return
-        self._use(name, producer_id, end.producer_epoch, entry)
+        self._use(name, producer_id, end.producer_epoch, entry, end.number)
         if group is not None:
             counting = group.end_transaction(producer_id, entry.log_tick, entry.wall_ms, commit=end.commit)
             self._dirty_offsets.update((name, key) for key in counting)

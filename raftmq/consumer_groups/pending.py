@@ -8,7 +8,8 @@ is about to be replaced: work would be done twice. Whoever commits there all the
 another one, takes no offset back: of what is committed after all of it, the highest counts.
 
 What is remembered of a producer, and for how long, keeps commits out that come behind the end of their transaction: it
-ends in another epoch than it has begun in.
+ends in another epoch than it has begun in. Where the epoch stays, the number of the last end keeps an end out that
+comes again.
 """
 
 from __future__ import annotations
@@ -105,6 +106,8 @@ class ProducerEpoch:
     """Of its open transaction, or of its next one."""
     log_tick: int
     """Of its last commit, or of the end of its last transaction."""
+    last_end: int = 0
+    """The number of the last end in this epoch; 0: none had one."""
 
     def expect_turn(self, epoch: int, *, is_open: bool) -> None:
         """Raises what refuses a commit of this `epoch`: FencedProducer, or NotReady while the end of the transaction
@@ -114,7 +117,10 @@ class ProducerEpoch:
         if is_open and epoch > self.epoch:
             raise NotReady("the producer's transaction before this one has yet to end here", retry_after_ms=RETRY_MS)
 
-    def knows_end(self, epoch: int, *, is_new_epoch: bool, is_open: bool) -> bool:
+    def knows_end(self, epoch: int, *, is_new_epoch: bool, number: int, is_open: bool) -> bool:
         """Whether the transaction has ended that leaves the producer in `epoch`. `is_new_epoch`: it was of an earlier
-        one, so that what is open in this one has begun since."""
-        return self.epoch > epoch or (self.epoch == epoch and (is_new_epoch or not is_open))
+        one, so that what is open in this one has begun since. `number`: of an end that keeps the epoch; see
+        ``transactions.transaction.End``."""
+        if self.epoch != epoch:
+            return self.epoch > epoch
+        return number <= self.last_end if number else is_new_epoch or not is_open

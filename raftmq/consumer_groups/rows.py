@@ -126,10 +126,11 @@ def encode_producer(producer: ProducerEpoch, offsets: Mapping[TopicPartition, Po
         producer_epoch=producer.epoch,
         offsets=commands.offsets_to_proto(sorted(offsets.items())),
         log_tick=producer.log_tick,
+        last_end=producer.last_end,
     ).SerializeToString()
 
 
 def decode_producer(value: bytes) -> tuple[ProducerEpoch, tuple[tuple[TopicPartition, Position], ...]]:
     """Raises ValueError."""
     row = parse_strictly(groups_pb2.PendingOffsetsRow, value)
-    return ProducerEpoch(row.producer_epoch, row.log_tick), commands.offsets_from_proto(row.offsets)
+    return ProducerEpoch(row.producer_epoch, row.log_tick, row.last_end), commands.offsets_from_proto(row.offsets)

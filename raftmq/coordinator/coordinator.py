@@ -244,7 +244,7 @@ class Coordinator:
         """Return when `groups` know the end of a producer's transaction, now or before. One that is gone has nothing to
         lose by it. Raises as ``Proposals.change``."""
         self._enlistments_of(at).void(end.producer_id)
-        change = commands.EndTransaction(end.producer_id, end.epoch, end.commit, end.is_new_epoch)
+        change = commands.EndTransaction(end.producer_id, end.epoch, end.commit, end.is_new_epoch, end.number)
         await asyncio.gather(*(self.proposals.change(at, name, change, timeout_ms) for name in groups))
 
     def _enlistments_of(self, at: GroupId) -> Enlistments:

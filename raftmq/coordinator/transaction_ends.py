@@ -21,6 +21,7 @@ from raftmq.coordinator.positions import Metadata
 from raftmq.errors import InvalidArgument, NotLeader, RaftmqError
 from raftmq.ids import GroupId, NodeId, ProducerId, Term
 from raftmq.internal.v1 import transactions_pb2
+from raftmq.metadata import features
 from raftmq.metadata.image import MetadataImage, TopicRecord
 from raftmq.metadata.topics import GROUPS_TOPIC
 from raftmq.ports import Forward
@@ -54,6 +55,10 @@ class TransactionEnds:
         self._tasks: set[asyncio.Task[None]] = set()
         self._topics: tuple[MetadataImage | None, dict[int, TopicRecord]] = None, {}
 
+    def may_be_numbered(self) -> bool:
+        """Whether all nodes understand ends that have a number, as far as this one knows."""
+        return self._metadata.image.cluster_version >= features.NUMBERED_ENDS
+
     async def tell(
         self, end: End, coordinator: Term, partitions: Iterable[TopicPartition], groups: Iterable[str]
     ) -> None:
@@ -62,7 +67,7 @@ class TransactionEnds:
         def message(names: Sequence[str] = ()) -> transactions_pb2.TransactionEnd:
             return transactions_pb2.TransactionEnd(
                 producer_id=end.producer_id, producer_epoch=end.epoch_after, commit=end.commit, groups=names,
-                coordinator_epoch=coordinator, is_new_epoch=end.epoch_after > end.epoch,
+                coordinator_epoch=coordinator, is_new_epoch=end.epoch_after > end.epoch, number=end.number,
             )  # fmt: skip
 
         telling = [self._tell(message(), partial(self._partition, key)) for key in sorted(partitions)]
@@ -155,7 +160,7 @@ class TransactionEnds:
         at = GroupId(message.raft_group)
         end = TransactionEnd(
             ProducerId(message.producer_id), message.producer_epoch, message.commit, message.coordinator_epoch,
-            message.is_new_epoch,
+            message.is_new_epoch, message.number,
         )  # fmt: skip
         try:
             group = self._host.replicas.group(at)

@@ -46,7 +46,8 @@ NewId = Callable[[], Awaitable[ProducerId]]
 
 
 def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
-    return commands.VERSION, commands.encode(commands.Changes(tuple(changes)))
+    command = commands.Changes(tuple(changes))
+    return commands.version_of(command), commands.encode(command)
 
 
 @dataclass(slots=True, eq=False)
@@ -160,7 +161,7 @@ class TransactionCoordinator:
         if known.ended is not None and known.is_of(*producer) and not known.ended.is_of(*producer):
             await self._until_told(at, name, timeout_ms)
         spare = ProducerId(0) if keep_epoch else await self._spare(await self._known(at, name, timeout_ms))
-        change = commands.End(*producer, commit, spare, keep_epoch)
+        change = commands.End(*producer, commit, spare, keep_epoch, keep_epoch and self._ends.may_be_numbered())
         ended = await self._change(at, name, change, timeout_ms)
         assert ended is not None, "an id whose transaction ends is there"
         return ended
@@ -226,7 +227,7 @@ class TransactionCoordinator:
             # Whoever waits goes on in the same pass of the loop or later, and stands behind this in the log.
             telling.is_over.set()
             await self._proposals.change(
-                at, name, commands.Finish(last.producer_id, last.epoch), COMMAND_TIMEOUT_MS
+                at, name, commands.Finish(last.producer_id, last.epoch, last.number), COMMAND_TIMEOUT_MS
             )  # fmt: skip
         except RaftmqError as error:  # another node goes on, or this one does so at its next look
             _log.info("the end of a transaction waits", transaction=name, reason=error.reason)

@@ -63,6 +63,7 @@ UNDERSCORES = 9  # names of topics may begin with "__"; before, nodes take these
 OFFSETS_LEFT = 9  # coordinators may propose commands of version 5
 COMPACTION = 10  # topics may say that they are compacted, and leaders propose commands of version 7 for them
 TRANSACTIONS = 10  # there may be a topic of transactions, and with it all entries that belong to them
+NUMBERED_ENDS = 11  # coordinators may number the ends of transactions that keep their epoch
 AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each other of queues in their memory
 
 

@@ -295,11 +295,11 @@ class PartitionMachine(StateMachine):
 
     def _end_transaction(self, marker: _Batch, entry: LogEntry) -> None:
         """Nothing changes if the partition knows this end already: a leader does not append it twice."""
-        producer_id, epoch = marker.transaction, marker.producer_epoch
+        producer_id, epoch, number = marker.transaction, marker.producer_epoch, marker.first_sequence
         state = self.producers.get(producer_id, entry.log_tick)
-        if knows_end(state, epoch):
+        if knows_end(state, epoch, number=number):
             raise poison(entry, f"ends a transaction of producer {producer_id} that has ended before epoch {epoch}")
-        self.producers.put(producer_id, ended(state, epoch, entry.log_tick))
+        self.producers.put(producer_id, ended(state, epoch, entry.log_tick, number))
         self._dirty.add(producer_id)
         aborted = self.transactions.end(producer_id, entry.base_offset, commit=bool(marker.flags & FLAG_COMMIT))
         if aborted is not None:

@@ -265,8 +265,8 @@ class Overlay:
         """See ``ProducerOverlay.note_joined``."""
         self._producers.note_joined(producer_id, epoch, index, log_tick)
 
-    def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
-        self._producers.note_end(producer_id, epoch, index, log_tick)
+    def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:
+        self._producers.note_end(producer_id, epoch, index, log_tick, number)
 
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
         self._message_ids.note_window(window, index, log_tick)

@@ -134,9 +134,11 @@ class ProducerState:
     """Of the last batch."""
     batches: tuple[BatchMetadata, ...]
     transaction: OpenTransaction | None = None
+    last_end: int = 0
+    """The number of the last end of a transaction in this epoch; 0: none had one."""
 
     def encode(self) -> bytes:
-        head = storage_pb2.ProducerRow(epoch=self.epoch, log_tick=self.log_tick)
+        head = storage_pb2.ProducerRow(epoch=self.epoch, log_tick=self.log_tick, last_end=self.last_end)
         if self.transaction is not None:
             head.in_transaction = True
             if self.transaction.first_offset is not None:
@@ -148,7 +150,8 @@ class ProducerState:
         message = storage_pb2.ProducerRow.FromString(row)
         batches = tuple(BatchMetadata._from_proto(batch) for batch in message.batches)
         first = Offset(message.transaction_first_offset) if message.HasField("transaction_first_offset") else None
-        return cls(message.epoch, message.log_tick, batches, OpenTransaction(first) if message.in_transaction else None)
+        transaction = OpenTransaction(first) if message.in_transaction else None
+        return cls(message.epoch, message.log_tick, batches, transaction, message.last_end)
 
     @property
     def next_sequence(self) -> int:
@@ -225,13 +228,18 @@ def _not_ended(producer_id: ProducerId) -> NotReady:
 
 def advance(state: ProducerState | None, batch: SentBatch, placement: LogPosition) -> ProducerState:
     """The state after an appended `batch` of an idempotent producer, or of a transaction."""
-    before = () if state is None or state.epoch != batch.producer_epoch else state.batches
+    before, last_end = _of_epoch(state, batch.producer_epoch)
     transaction = None if state is None else state.transaction
     if batch.transaction and (transaction is None or transaction.first_offset is None):
         transaction = OpenTransaction(placement.base_offset)
     if batch.producer_id:
         before = (*before[-(WINDOW - 1) :], BatchMetadata.of(batch, placement))
-    return ProducerState(batch.producer_epoch, placement.log_tick, before, transaction)
+    return ProducerState(batch.producer_epoch, placement.log_tick, before, transaction, last_end)
+
+
+def _of_epoch(state: ProducerState | None, epoch: int) -> tuple[tuple[BatchMetadata, ...], int]:
+    """The batches of a producer, and its last end: they count for one epoch."""
+    return ((), 0) if state is None or state.epoch != epoch else (state.batches, state.last_end)
 
 
 def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log_tick: int) -> ProducerState:
@@ -243,22 +251,25 @@ def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log
         if state is not None and state.transaction is not None:
             raise _not_ended(producer_id)
         return ProducerState(epoch, log_tick, (), OpenTransaction(None))
-    return ProducerState(epoch, log_tick, state.batches, state.transaction or OpenTransaction(None))
+    return ProducerState(epoch, log_tick, state.batches, state.transaction or OpenTransaction(None), state.last_end)
 
 
-def ended(state: ProducerState | None, epoch: int, log_tick: int) -> ProducerState:
+def ended(state: ProducerState | None, epoch: int, log_tick: int, number: int = 0) -> ProducerState:
     """The state after the end of the producer's transaction. It is in `epoch` from there on."""
-    batches = state.batches if state is not None and state.epoch == epoch else ()
-    return ProducerState(epoch, log_tick, batches)
+    batches, last_end = _of_epoch(state, epoch)
+    return ProducerState(epoch, log_tick, batches, None, number or last_end)
 
 
-def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = False) -> bool:
+def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = False, number: int = 0) -> bool:
     """Whether the transaction whose end leaves its producer in `epoch` has ended in a partition already. Without a
     transaction of that epoch there is nothing to end; an older one is still open, or what belongs to it may come.
 
-    `is_new_epoch`: it was of an earlier one, so that what is open in this one has begun since."""
+    `is_new_epoch`: it was of an earlier one, so that what is open in this one has begun since. `number`: of an end that
+    keeps the epoch. It is known once it is written, whatever is open: see ``transactions.transaction.End``."""
     if state is None or state.epoch != epoch:
         return state is not None and state.epoch > epoch
+    if number:
+        return number <= state.last_end
     return is_new_epoch or state.transaction is None
 
 
@@ -374,9 +385,9 @@ class ProducerOverlay:
         state = joined(self.get(producer_id, log_tick), producer_id, epoch, log_tick)
         self._note(producer_id, state, index, shared=True)
 
-    def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
+    def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:
         """The end of a producer's transaction has been proposed as entry `index`."""
-        self._note(producer_id, ended(self.get(producer_id, log_tick), epoch, log_tick), index)
+        self._note(producer_id, ended(self.get(producer_id, log_tick), epoch, log_tick, number), index)
 
     def _note(self, producer_id: ProducerId, state: ProducerState, index: LogIndex, *, shared: bool = False) -> None:
         """`shared`: others may have been noted of the same entry."""

@@ -250,10 +250,11 @@ def message_id_of(header: types_pb2.BatchHeader) -> str:
 
 
 def transaction_end(
-    producer_id: ProducerId, epoch: int, coordinator: int, wall_ms: int, *, commit: bool
+    producer_id: ProducerId, epoch: int, coordinator: int, wall_ms: int, *, commit: bool, number: int = 0
 ) -> CheckedBatch:
     """The marker at the end of a producer's transaction: a batch of one record, as Kafka's clients know it. The
-    producer is in `epoch` from there on. `coordinator`: the term in which its coordinator has ended it."""
+    producer is in `epoch` from there on. `coordinator`: the term in which its coordinator has ended it. `number`: of
+    an end that keeps the epoch, from cluster version 11 on; it stands where other batches have their sequence."""
     payload = kafka.control_payload(producer_id, epoch, coordinator, wall_ms, commit=commit)
     crc = crc32c(payload)
     header = types_pb2.BatchHeader(
@@ -263,6 +264,7 @@ def transaction_end(
         crc32c=crc,
         producer_id=producer_id,
         producer_epoch=epoch,
+        first_sequence=number,
         first_timestamp_ms=wall_ms,
         last_timestamp_ms=wall_ms,
         flags=FLAG_TRANSACTIONAL | FLAG_CONTROL | (FLAG_COMMIT if commit else 0),

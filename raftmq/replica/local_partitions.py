@@ -297,7 +297,7 @@ class LocalPartitions(PartitionReader):
             machine = self._led(group_id).machine
             assert isinstance(machine, PartitionMachine), "only partitions of users have records of transactions"
             known = machine.producers.get(end.producer_id, machine.log_tick)
-            if knows_end(known, end.epoch, is_new_epoch=end.is_new_epoch):
+            if knows_end(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number):
                 return
             await asyncio.sleep(ROOM_LOOK_MS / 1000)
         raise DeadlineExceeded("the end of the transaction was not committed in time")

@@ -329,14 +329,16 @@ class PartitionLeader:
         self.enlistments.void(end.producer_id)
         log_tick, stamped_ms = stamp = self.group.stamp(now, wall_ms)
         known = self._overlay.producer(end.producer_id, log_tick)
-        if knows_end(known, end.epoch, is_new_epoch=end.is_new_epoch):
+        if knows_end(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number):
             return False
-        marker = transaction_end(end.producer_id, end.epoch, end.coordinator, stamped_ms, commit=end.commit)
+        marker = transaction_end(
+            end.producer_id, end.epoch, end.coordinator, stamped_ms, commit=end.commit, number=end.number
+        )
         offset = self.group.end_offset
         index = self._propose(
             Proposal(marker.version, marker.count, marker.header_bytes, marker.payload, marker.crc, stamp)
         )
-        self._overlay.note_end(end.producer_id, end.epoch, index, log_tick)
+        self._overlay.note_end(end.producer_id, end.epoch, index, log_tick, end.number)
         self.pending_acks.add(PendingAck(index, self.term, offset, 1, Acks.QUORUM, deadline, done, now))
         return True
 

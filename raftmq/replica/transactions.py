@@ -6,10 +6,10 @@ would wait for ever. So before its first batch the coordinator is told, while th
     batch ──> not known here ──begin──> Enlistment ──coordinator: enlisted──> appended
                                             └── void, if the end of the transaction comes first
 
-The coordinator sends the end to every partition that was enlisted, also where nothing was appended. An end that finds
-nothing open is not written: it voids the enlistments that wait, in this very term. A batch that would come behind it
-begins anew, and hears from the coordinator that its transaction is over. In another term no enlistment of this one
-counts. So each batch lies before the end of its transaction, or not in the log at all.
+The coordinator sends the end to every partition that was enlisted, also where nothing was appended. Written or known
+already, an end voids the enlistments that wait, in this very term. A batch that would come behind it begins anew, and
+hears from the coordinator that its transaction is over. In another term no enlistment of this one counts. So each batch
+lies before the end of its transaction, or not in the log at all.
 """
 
 from __future__ import annotations
@@ -38,6 +38,8 @@ class TransactionEnd:
     is_new_epoch: bool = False
     """The transaction was of an earlier epoch: one that is open in this one has begun since, and is not meant. An end
     that comes again, late, could otherwise not be told from that of the next transaction."""
+    number: int = 0
+    """Tells them apart where the epoch stays: see ``transactions.transaction.End``."""
 
 
 class NotEnlisted(Exception):

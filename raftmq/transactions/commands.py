@@ -17,6 +17,8 @@ from raftmq.protobuf import from_message, to_fields
 from raftmq.records.state import PoisonEntry, parse_strictly
 
 VERSION = 1
+NUMBERED_VERSION = 2
+"""Of commands about an end that has a number, or is to get one."""
 
 
 @frozen
@@ -45,6 +47,8 @@ class End:
     commit: bool
     new_producer_id: ProducerId
     keep_epoch: bool = False
+    numbered: bool = False
+    """With `keep_epoch`: it gets a number. See ``transaction.End``."""
 
 
 @frozen
@@ -62,6 +66,7 @@ class Finish:
 
     producer_id: int
     producer_epoch: int
+    number: int = 0
 
 
 @frozen
@@ -97,6 +102,16 @@ _CLASSES: dict[str, type[Change]] = {
 _FIELDS = {cls: name for name, cls in _CLASSES.items()}
 
 
+def version_of(command: TransactionsCommand) -> int:
+    """The one version in which `command` may be proposed, once the cluster version allows it."""
+    changes = command.changes if isinstance(command, Changes) else ()
+    return NUMBERED_VERSION if any(_is_numbered(change) for _, change in changes) else VERSION
+
+
+def _is_numbered(change: Change) -> bool:
+    return (isinstance(change, End) and change.numbered) or (isinstance(change, Finish) and change.number > 0)
+
+
 def encode(command: TransactionsCommand) -> bytes:
     match command:
         case Trim(raft_start):
@@ -109,19 +124,28 @@ def encode(command: TransactionsCommand) -> bytes:
 
 def decode(body: bytes, version: int) -> TransactionsCommand:
     """The command in an entry's body. Raises PoisonEntry where this version does not understand all of it."""
-    if version != VERSION:
-        raise PoisonEntry(f"a command of version {version}; this node understands {VERSION} and must be upgraded")
+    if not VERSION <= version <= NUMBERED_VERSION:
+        raise PoisonEntry(
+            f"a command of version {version}; this node understands {NUMBERED_VERSION} and must be upgraded"
+        )
     try:
-        message = parse_strictly(transactions_pb2.TransactionsCommand, body)
-        match message.WhichOneof("command"):
-            case "trim":
-                return Trim(LogIndex(message.trim.raft_start))
-            case "changes":
-                return Changes(tuple((change.id, _from_proto(change)) for change in message.changes.changes))
-            case _:
-                raise ValueError("a command without content")
+        command = _read(parse_strictly(transactions_pb2.TransactionsCommand, body))
     except ValueError as error:
         raise PoisonEntry(f"a command that cannot be read: {error}") from None
+    if version != version_of(command):
+        raise PoisonEntry(f"what it says is of version {version_of(command)}, its header says {version}")
+    return command
+
+
+def _read(message: transactions_pb2.TransactionsCommand) -> TransactionsCommand:
+    """Raises ValueError."""
+    match message.WhichOneof("command"):
+        case "trim":
+            return Trim(LogIndex(message.trim.raft_start))
+        case "changes":
+            return Changes(tuple((change.id, _from_proto(change)) for change in message.changes.changes))
+        case _:
+            raise ValueError("a command without content")
 
 
 def _to_proto(name: str, change: Change) -> transactions_pb2.TransactionChange:

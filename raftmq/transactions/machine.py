@@ -127,15 +127,16 @@ class TransactionsMachine(StateMachine):
         match change:
             case commands.Enlist(producer_id, epoch, partitions, groups):
                 return transaction.enlist(known, producer_id, epoch, partitions, groups, now)
-            case commands.End(producer_id, epoch, commit, new_id, keep_epoch):
-                asked = End(ProducerId(producer_id), epoch, commit, epoch)
+            case commands.End(producer_id, epoch, commit, new_id, keep_epoch, numbered):
+                number = transaction.next_number(known, may_begin=numbered) if keep_epoch else 0
+                asked = End(ProducerId(producer_id), epoch, commit, epoch, number)
                 return transaction.end(known, asked, new_id, now, keep_epoch=keep_epoch)
             case commands.Abort(new_id, producer_id, epoch):
                 is_meant = not producer_id or known.is_of(producer_id, epoch)
                 return transaction.abort(known, new_id, now) if is_meant else known
-            case commands.Finish(producer_id, epoch):
+            case commands.Finish(producer_id, epoch, number):
                 last = known.ended
-                is_last = last is not None and (last.producer_id, last.epoch) == (producer_id, epoch)
+                is_last = last is not None and last.is_of(producer_id, epoch) and last.number == number
                 return transaction.finish(known, last, now) if last is not None and is_last else known
 
     def _change(self, name: str, change: Change, now: Moment) -> Result:
@@ -174,7 +175,7 @@ def _encode(known: Transaction) -> bytes:
     )
     if (last := known.ended) is not None:
         row.ended.producer_id, row.ended.producer_epoch = last.producer_id, last.epoch
-        row.ended.commit, row.ended.epoch_after = last.commit, last.epoch_after
+        row.ended.commit, row.ended.epoch_after, row.ended.number = last.commit, last.epoch_after, last.number
     return row.SerializeToString()
 
 
@@ -184,7 +185,7 @@ def _decode(value: bytes) -> Transaction:
     ended = None
     if row.HasField("ended"):
         last = row.ended
-        ended = End(ProducerId(last.producer_id), last.producer_epoch, last.commit, last.epoch_after)
+        ended = End(ProducerId(last.producer_id), last.producer_epoch, last.commit, last.epoch_after, last.number)
     return Transaction(
         ProducerId(row.producer_id),
         row.producer_epoch,

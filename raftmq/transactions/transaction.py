@@ -67,6 +67,13 @@ class End:
     commit: bool
     epoch_after: int
     """In which its producer is from there on: what the parts are told."""
+    number: int = 0
+    """Which of the ends that keep this epoch it is, from 1. 0: it does not keep it, or the cluster was too old.
+
+    An end is told again where an answer is lost, and by every new coordinator, so it can reach a part at any later
+    time. Each part writes the number down before it answers, also where it has nothing open, and the next transaction
+    begins only once all have answered. So wherever a later transaction is open, an earlier end is known by its number,
+    and ends nothing."""
 
     def is_of(self, producer_id: int, epoch: int) -> bool:
         return (self.producer_id, self.epoch) == (producer_id, epoch)
@@ -151,7 +158,8 @@ def enlist(
 
 
 def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep_epoch: bool = False) -> Transaction:
-    """The transaction is committed, or aborted. `asked.epoch_after` means nothing.
+    """The transaction is committed, or aborted. `asked.epoch_after` means nothing; `asked.number` is that of
+    ``next_number``, or 0.
 
     The same end once more changes nothing. The other one is refused: it was decided. Raises NotReady where the
     transaction before is about to end."""
@@ -166,7 +174,15 @@ def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep
         expect_user(known, asked.producer_id, asked.epoch)
         if known.state.is_ending:  # this one is empty; the parts of the one before still have to hear of their end
             raise NotReady("the transaction before is being ended", retry_after_ms=RETRY_MS)
-    return _decided(known, asked.commit, new_id, now, keep_epoch=keep_epoch)
+    return _decided(known, asked.commit, new_id, now, keep_epoch=keep_epoch, number=asked.number)
+
+
+def next_number(known: Transaction, *, may_begin: bool) -> int:
+    """Of the next end that keeps the epoch. `may_begin`: its coordinator knows that the cluster has numbers. Once an
+    end has had one, so have those that follow: the next coordinator may have yet to hear of the cluster's version."""
+    last = known.ended
+    before = last.number if last is not None and last.is_of(known.producer_id, known.epoch) else 0
+    return before + 1 if before or may_begin else 0
 
 
 def abort(known: Transaction, new_id: ProducerId, now: Moment) -> Transaction:
@@ -191,7 +207,9 @@ def expect_user(known: Transaction, producer_id: int, epoch: int) -> None:
         )
 
 
-def _decided(known: Transaction, commit: bool, new_id: ProducerId, now: Moment, *, keep_epoch: bool) -> Transaction:
+def _decided(
+    known: Transaction, commit: bool, new_id: ProducerId, now: Moment, *, keep_epoch: bool, number: int = 0
+) -> Transaction:
     is_empty = known.state is not State.OPEN
     if is_empty:
         state = State.COMMITTED if commit else State.ABORTED
@@ -201,7 +219,7 @@ def _decided(known: Transaction, commit: bool, new_id: ProducerId, now: Moment, 
     producer_id, epoch = (
         (known.producer_id, known.epoch) if keep_epoch else _after(known.producer_id, known.epoch, new_id)
     )
-    last = End(known.producer_id, known.epoch, commit, after)
+    last = End(known.producer_id, known.epoch, commit, after, number)
     return replace(
         known, producer_id=producer_id, epoch=epoch, state=state, ended=last, used_tick=now.log_tick,
         partitions=frozenset() if is_empty else known.partitions, groups=frozenset() if is_empty else known.groups,

@@ -74,6 +74,7 @@ CLASSIC = commands.classic_from_proto(
         ),
         (commands.EndTransaction(ProducerId(1001), 3, commit=True), "1a0e0a0c0a0167720708e90710031801"),
         (commands.EndTransaction(ProducerId(1001), 3, False, is_new_epoch=True), "1a0e0a0c0a0167720708e90710032001"),
+        (commands.EndTransaction(ProducerId(1001), 3, False, number=2), "1a0e0a0c0a0167720708e90710032802"),
     ],
     ids=lambda value: type(value).__name__ if not isinstance(value, str) else "",
 )

@@ -58,6 +58,7 @@ NEWER: dict[str, int] = {
     "GroupChange.end_transaction = 14 EndGroupTransaction": 10,
     "ProducerRow.in_transaction = 4 TYPE_BOOL": 10,
     "ProducerRow.transaction_first_offset = 5 TYPE_UINT64": 10,
+    "ProducerRow.last_end = 6 TYPE_UINT64": 11,
     "QueueIntroduce.hidden = 6 TYPE_UINT64[]": 10,
     "QueueLeaseRow.producer_id = 11 TYPE_UINT64": 10,
     "QueueLeaseRow.reserved = 10 TYPE_BYTES": 10,

@@ -28,7 +28,7 @@ class Log:
         self.machine = TransactionsMachine()
         self.tick = 0
 
-    def put(self, *changes: tuple[str, Change], elapsed: int = 1, version: int = commands.VERSION) -> list[Result]:
+    def put(self, *changes: tuple[str, Change], elapsed: int = 1, version: int = 0) -> list[Result]:
         self.tick += elapsed
         return self.machine.apply(
             seal(
@@ -36,7 +36,7 @@ class Log:
                 index=LogIndex(self.machine.applied_index + 1),
                 term=Term(1),
                 kind=EntryKind.COMMAND,
-                version=version,
+                version=version or commands.version_of(commands.Changes(changes)),
                 base_offset=Offset(0),
                 count=0,
                 log_tick=self.tick,
@@ -59,12 +59,12 @@ class Log:
     def enlist(self, known: Transaction) -> Transaction:
         return self.one(commands.Enlist(known.producer_id, known.epoch, (PLACE,)))
 
-    def end(self, known: Transaction, *, commit: bool, keep: bool = False) -> Transaction:
-        return self.one(commands.End(known.producer_id, known.epoch, commit, ProducerId(99), keep))
+    def end(self, known: Transaction, *, commit: bool, keep: bool = False, numbered: bool = False) -> Transaction:
+        return self.one(commands.End(known.producer_id, known.epoch, commit, ProducerId(99), keep, numbered))
 
     def finish(self, ended: Transaction) -> Transaction:
         assert ended.ended is not None
-        return self.one(commands.Finish(ended.ended.producer_id, ended.ended.epoch))
+        return self.one(commands.Finish(ended.ended.producer_id, ended.ended.epoch, ended.ended.number))
 
 
 @pytest.mark.parametrize("commit", [True, False])
@@ -162,9 +162,42 @@ def test_epochs_run_out_into_another_producer_id() -> None:
     assert (ended.ended.epoch_after, ended.producer_id, ended.epoch) == (EPOCH_MAX, 99, 0)
 
 
-def test_a_command_of_a_later_version_stops_the_group() -> None:
+def test_ends_that_keep_their_epoch_are_counted_from_the_first_that_may_be() -> None:
+    """Also by a coordinator that has yet to hear of the cluster's version, or has started again; and anew in each
+    epoch."""
+    log, numbers = Log(), []
+    known = log.begin()
+    for keep, numbered in ((True, False), (True, True), (True, False), (True, True), (False, False), (True, True)):
+        known = log.finish(log.end(log.enlist(known), commit=True, keep=keep, numbered=numbered))
+        assert known.ended is not None
+        numbers.append(known.ended.number)
+        rows, log.machine = log.machine.all_rows(), TransactionsMachine()
+        log.machine.restore(rows)
+    assert numbers == [0, 1, 2, 3, 0, 1]
+
+
+@pytest.mark.parametrize("keep", [True, False])
+def test_that_all_parts_know_of_an_end_says_nothing_of_the_next_one(keep: bool) -> None:
+    """A coordinator that has led before may say so late. The parts would not be told by the next one."""
+    log = Log()
+    first = log.end(log.enlist(log.begin()), commit=True, keep=True, numbered=True)
+    second = log.end(log.enlist(log.finish(first)), commit=True, keep=keep, numbered=keep)
+    assert log.finish(first).state is State.COMMITTING
+    assert log.finish(second).state is State.COMMITTED
+
+
+@pytest.mark.parametrize(
+    ("change", "version"),
+    [
+        (commands.Forget(0), commands.NUMBERED_VERSION + 1),
+        (commands.Forget(0), commands.NUMBERED_VERSION),
+        (commands.Finish(5, 0, number=1), commands.VERSION),
+        (commands.End(5, 0, True, ProducerId(0), keep_epoch=True, numbered=True), commands.VERSION),
+    ],
+)
+def test_a_command_of_another_version_than_it_says_stops_the_group(change: Change, version: int) -> None:
     with pytest.raises(PoisonEntry):
-        Log().put(("billing", commands.Forget(0)), version=commands.VERSION + 1)
+        Log().put(("billing", change), version=version)
 
 
 def test_forgotten_is_what_nobody_uses() -> None:

@@ -167,12 +167,15 @@ class EndGroupTransaction(_message.Message):
     PRODUCER_EPOCH_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
     IS_NEW_EPOCH_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
     producer_id: _builtins.int
     producer_epoch: _builtins.int
     """Of the producer from here on."""
     commit: _builtins.bool
     is_new_epoch: _builtins.bool
     """The transaction was of an earlier epoch: one that is open in this one is the next, and is not meant."""
+    number: _builtins.int
+    """Version 7: which of the ends that keep this epoch it is, from 1; 0: it has no number."""
     def __init__(
         self,
         *,
@@ -180,10 +183,11 @@ class EndGroupTransaction(_message.Message):
         producer_epoch: _builtins.int = ...,
         commit: _builtins.bool = ...,
         is_new_epoch: _builtins.bool = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "is_new_epoch", b"is_new_epoch", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "is_new_epoch", b"is_new_epoch", "number", b"number", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -457,8 +461,11 @@ class PendingOffsetsRow(_message.Message):
     PRODUCER_EPOCH_FIELD_NUMBER: _builtins.int
     OFFSETS_FIELD_NUMBER: _builtins.int
     LOG_TICK_FIELD_NUMBER: _builtins.int
+    LAST_END_FIELD_NUMBER: _builtins.int
     producer_epoch: _builtins.int
     log_tick: _builtins.int
+    last_end: _builtins.int
+    """From cluster version 11 on: the number of the last end in this epoch; 0: none had one."""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetToSet]: ...
     def __init__(
@@ -467,10 +474,11 @@ class PendingOffsetsRow(_message.Message):
         producer_epoch: _builtins.int = ...,
         offsets: _abc.Iterable[Global___OffsetToSet] | None = ...,
         log_tick: _builtins.int = ...,
+        last_end: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["log_tick", b"log_tick", "offsets", b"offsets", "producer_epoch", b"producer_epoch"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_end", b"last_end", "log_tick", b"log_tick", "offsets", b"offsets", "producer_epoch", b"producer_epoch"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -285,6 +285,7 @@ class ProducerRow(_message.Message):
     BATCHES_FIELD_NUMBER: _builtins.int
     IN_TRANSACTION_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIRST_OFFSET_FIELD_NUMBER: _builtins.int
+    LAST_END_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     log_tick: _builtins.int
     """Log tick of the last batch: state expires by it."""
@@ -292,6 +293,8 @@ class ProducerRow(_message.Message):
     """It has a transaction that is open here ..."""
     transaction_first_offset: _builtins.int
     """... and begins with this record; unset: it has only acknowledged messages."""
+    last_end: _builtins.int
+    """From cluster version 11 on: the number of the last end of a transaction in this epoch; 0: none had one."""
     @_builtins.property
     def batches(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProducerBatch]:
         """Newest last."""
@@ -304,10 +307,11 @@ class ProducerRow(_message.Message):
         batches: _abc.Iterable[Global___ProducerBatch] | None = ...,
         in_transaction: _builtins.bool = ...,
         transaction_first_offset: _builtins.int | None = ...,
+        last_end: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_transaction_first_offset", b"_transaction_first_offset", "transaction_first_offset", b"transaction_first_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_transaction_first_offset", b"_transaction_first_offset", "batches", b"batches", "epoch", b"epoch", "in_transaction", b"in_transaction", "log_tick", b"log_tick", "transaction_first_offset", b"transaction_first_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_transaction_first_offset", b"_transaction_first_offset", "batches", b"batches", "epoch", b"epoch", "in_transaction", b"in_transaction", "last_end", b"last_end", "log_tick", b"log_tick", "transaction_first_offset", b"transaction_first_offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__transaction_first_offset: _TypeAlias = _typing.Literal["transaction_first_offset"]  # noqa: Y015
     _WhichOneofArgType__transaction_first_offset: _TypeAlias = _typing.Literal["_transaction_first_offset", b"_transaction_first_offset"]  # noqa: Y015

@@ -26,7 +26,7 @@ from raftmq.internal.v1 import groups_pb2 as raftmq_dot_internal_dot_v1_dot_grou
 from raftmq.internal.v1 import storage_pb2 as raftmq_dot_internal_dot_v1_dot_storage__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%raftmq/internal/v1/transactions.proto\x12\x12raftmq.internal.v1\x1a\x1fraftmq/internal/v1/groups.proto\x1a raftmq/internal/v1/storage.proto\"\x8c\x01\n\x13TransactionsCommand\x12/\n\x04trim\x18\x01 \x01(\x0b\x32\x1f.raftmq.internal.v1.TrimCommandH\x00\x12\x39\n\x07\x63hanges\x18\x02 \x01(\x0b\x32&.raftmq.internal.v1.TransactionChangesH\x00\x42\t\n\x07\x63ommand\"L\n\x12TransactionChanges\x12\x36\n\x07\x63hanges\x18\x01 \x03(\x0b\x32%.raftmq.internal.v1.TransactionChange\"\xc8\x02\n\x11TransactionChange\x12\n\n\x02id\x18\x01 \x01(\t\x12-\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32\x1c.raftmq.internal.v1.TakeOverH\x00\x12\x31\n\x06\x65nlist\x18\x03 \x01(\x0b\x32\x1f.raftmq.internal.v1.EnlistPartsH\x00\x12*\n\x03\x65nd\x18\x04 \x01(\x0b\x32\x1b.raftmq.internal.v1.EndOpenH\x00\x12.\n\x05\x61\x62ort\x18\x05 \x01(\x0b\x32\x1d.raftmq.internal.v1.AbortOpenH\x00\x12/\n\x06\x66inish\x18\x06 \x01(\x0b\x32\x1d.raftmq.internal.v1.FinishEndH\x00\x12.\n\x06\x66orget\x18\x07 \x01(\x0b\x32\x1c.raftmq.internal.v1.ForgetIdH\x00\x42\x08\n\x06\x63hange\"m\n\x08TakeOver\x12\x12\n\ntimeout_ms\x18\x01 \x01(\x04\x12\x1c\n\x14\x65xpected_producer_id\x18\x02 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x03 \x01(\r\x12\x17\n\x0fnew_producer_id\x18\x04 \x01(\x04\"\x80\x01\n\x0b\x45nlistParts\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x34\n\npartitions\x18\x03 \x03(\x0b\x32 .raftmq.internal.v1.PartitionKey\x12\x0e\n\x06groups\x18\x04 \x03(\t\"s\n\x07\x45ndOpen\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\x12\n\nkeep_epoch\x18\x04 \x01(\x08\x12\x17\n\x0fnew_producer_id\x18\x05 \x01(\x04\"Q\n\tAbortOpen\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x17\n\x0fnew_producer_id\x18\x03 \x01(\x04\"8\n\tFinishEnd\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\" \n\x08\x46orgetId\x12\x14\n\x0cunused_since\x18\x01 \x01(\x04\"\x99\x02\n\x0eTransactionRow\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\r\n\x05state\x18\x03 \x01(\r\x12\x12\n\ntimeout_ms\x18\x04 \x01(\x04\x12\x34\n\npartitions\x18\x05 \x03(\x0b\x32 .raftmq.internal.v1.PartitionKey\x12\x0e\n\x06groups\x18\x06 \x03(\t\x12\x14\n\x0cstarted_tick\x18\x07 \x01(\x04\x12\x12\n\nstarted_ms\x18\x08 \x01(\x04\x12\x11\n\tused_tick\x18\t \x01(\x04\x12\x34\n\x05\x65nded\x18\n \x01(\x0b\x32%.raftmq.internal.v1.TransactionEndRow\"e\n\x11TransactionEndRow\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\x13\n\x0b\x65poch_after\x18\x04 \x01(\r\"J\n\x16\x45ndTransactionsRequest\x12\x30\n\x04\x65nds\x18\x01 \x03(\x0b\x32\".raftmq.internal.v1.TransactionEnd\"\xa2\x01\n\x0eTransactionEnd\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\x12\n\nraft_group\x18\x04 \x01(\x04\x12\x0e\n\x06groups\x18\x05 \x03(\t\x12\x19\n\x11\x63oordinator_epoch\x18\x06 \x01(\x04\x12\x14\n\x0cis_new_epoch\x18\x07 \x01(\x08\"+\n\x17\x45ndTransactionsResponse\x12\x10\n\x08\x66\x61ilures\x18\x01 \x03(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n%raftmq/internal/v1/transactions.proto\x12\x12raftmq.internal.v1\x1a\x1fraftmq/internal/v1/groups.proto\x1a raftmq/internal/v1/storage.proto\"\x8c\x01\n\x13TransactionsCommand\x12/\n\x04trim\x18\x01 \x01(\x0b\x32\x1f.raftmq.internal.v1.TrimCommandH\x00\x12\x39\n\x07\x63hanges\x18\x02 \x01(\x0b\x32&.raftmq.internal.v1.TransactionChangesH\x00\x42\t\n\x07\x63ommand\"L\n\x12TransactionChanges\x12\x36\n\x07\x63hanges\x18\x01 \x03(\x0b\x32%.raftmq.internal.v1.TransactionChange\"\xc8\x02\n\x11TransactionChange\x12\n\n\x02id\x18\x01 \x01(\t\x12-\n\x05\x62\x65gin\x18\x02 \x01(\x0b\x32\x1c.raftmq.internal.v1.TakeOverH\x00\x12\x31\n\x06\x65nlist\x18\x03 \x01(\x0b\x32\x1f.raftmq.internal.v1.EnlistPartsH\x00\x12*\n\x03\x65nd\x18\x04 \x01(\x0b\x32\x1b.raftmq.internal.v1.EndOpenH\x00\x12.\n\x05\x61\x62ort\x18\x05 \x01(\x0b\x32\x1d.raftmq.internal.v1.AbortOpenH\x00\x12/\n\x06\x66inish\x18\x06 \x01(\x0b\x32\x1d.raftmq.internal.v1.FinishEndH\x00\x12.\n\x06\x66orget\x18\x07 \x01(\x0b\x32\x1c.raftmq.internal.v1.ForgetIdH\x00\x42\x08\n\x06\x63hange\"m\n\x08TakeOver\x12\x12\n\ntimeout_ms\x18\x01 \x01(\x04\x12\x1c\n\x14\x65xpected_producer_id\x18\x02 \x01(\x04\x12\x16\n\x0e\x65xpected_epoch\x18\x03 \x01(\r\x12\x17\n\x0fnew_producer_id\x18\x04 \x01(\x04\"\x80\x01\n\x0b\x45nlistParts\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x34\n\npartitions\x18\x03 \x03(\x0b\x32 .raftmq.internal.v1.PartitionKey\x12\x0e\n\x06groups\x18\x04 \x03(\t\"\x85\x01\n\x07\x45ndOpen\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\x12\n\nkeep_epoch\x18\x04 \x01(\x08\x12\x17\n\x0fnew_producer_id\x18\x05 \x01(\x04\x12\x10\n\x08numbered\x18\x06 \x01(\x08\"Q\n\tAbortOpen\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x17\n\x0fnew_producer_id\x18\x03 \x01(\x04\"H\n\tFinishEnd\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x0e\n\x06number\x18\x03 \x01(\x04\" \n\x08\x46orgetId\x12\x14\n\x0cunused_since\x18\x01 \x01(\x04\"\x99\x02\n\x0eTransactionRow\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\r\n\x05state\x18\x03 \x01(\r\x12\x12\n\ntimeout_ms\x18\x04 \x01(\x04\x12\x34\n\npartitions\x18\x05 \x03(\x0b\x32 .raftmq.internal.v1.PartitionKey\x12\x0e\n\x06groups\x18\x06 \x03(\t\x12\x14\n\x0cstarted_tick\x18\x07 \x01(\x04\x12\x12\n\nstarted_ms\x18\x08 \x01(\x04\x12\x11\n\tused_tick\x18\t \x01(\x04\x12\x34\n\x05\x65nded\x18\n \x01(\x0b\x32%.raftmq.internal.v1.TransactionEndRow\"u\n\x11TransactionEndRow\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\x13\n\x0b\x65poch_after\x18\x04 \x01(\r\x12\x0e\n\x06number\x18\x05 \x01(\x04\"J\n\x16\x45ndTransactionsRequest\x12\x30\n\x04\x65nds\x18\x01 \x03(\x0b\x32\".raftmq.internal.v1.TransactionEnd\"\xb2\x01\n\x0eTransactionEnd\x12\x13\n\x0bproducer_id\x18\x01 \x01(\x04\x12\x16\n\x0eproducer_epoch\x18\x02 \x01(\r\x12\x0e\n\x06\x63ommit\x18\x03 \x01(\x08\x12\x12\n\nraft_group\x18\x04 \x01(\x04\x12\x0e\n\x06groups\x18\x05 \x03(\t\x12\x19\n\x11\x63oordinator_epoch\x18\x06 \x01(\x04\x12\x14\n\x0cis_new_epoch\x18\x07 \x01(\x08\x12\x0e\n\x06number\x18\x08 \x01(\x04\"+\n\x17\x45ndTransactionsResponse\x12\x10\n\x08\x66\x61ilures\x18\x01 \x03(\tb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,22 +43,22 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_TAKEOVER']._serialized_end=789
   _globals['_ENLISTPARTS']._serialized_start=792
   _globals['_ENLISTPARTS']._serialized_end=920
-  _globals['_ENDOPEN']._serialized_start=922
-  _globals['_ENDOPEN']._serialized_end=1037
-  _globals['_ABORTOPEN']._serialized_start=1039
-  _globals['_ABORTOPEN']._serialized_end=1120
-  _globals['_FINISHEND']._serialized_start=1122
-  _globals['_FINISHEND']._serialized_end=1178
-  _globals['_FORGETID']._serialized_start=1180
-  _globals['_FORGETID']._serialized_end=1212
-  _globals['_TRANSACTIONROW']._serialized_start=1215
-  _globals['_TRANSACTIONROW']._serialized_end=1496
-  _globals['_TRANSACTIONENDROW']._serialized_start=1498
-  _globals['_TRANSACTIONENDROW']._serialized_end=1599
-  _globals['_ENDTRANSACTIONSREQUEST']._serialized_start=1601
-  _globals['_ENDTRANSACTIONSREQUEST']._serialized_end=1675
-  _globals['_TRANSACTIONEND']._serialized_start=1678
-  _globals['_TRANSACTIONEND']._serialized_end=1840
-  _globals['_ENDTRANSACTIONSRESPONSE']._serialized_start=1842
-  _globals['_ENDTRANSACTIONSRESPONSE']._serialized_end=1885
+  _globals['_ENDOPEN']._serialized_start=923
+  _globals['_ENDOPEN']._serialized_end=1056
+  _globals['_ABORTOPEN']._serialized_start=1058
+  _globals['_ABORTOPEN']._serialized_end=1139
+  _globals['_FINISHEND']._serialized_start=1141
+  _globals['_FINISHEND']._serialized_end=1213
+  _globals['_FORGETID']._serialized_start=1215
+  _globals['_FORGETID']._serialized_end=1247
+  _globals['_TRANSACTIONROW']._serialized_start=1250
+  _globals['_TRANSACTIONROW']._serialized_end=1531
+  _globals['_TRANSACTIONENDROW']._serialized_start=1533
+  _globals['_TRANSACTIONENDROW']._serialized_end=1650
+  _globals['_ENDTRANSACTIONSREQUEST']._serialized_start=1652
+  _globals['_ENDTRANSACTIONSREQUEST']._serialized_end=1726
+  _globals['_TRANSACTIONEND']._serialized_start=1729
+  _globals['_TRANSACTIONEND']._serialized_end=1907
+  _globals['_ENDTRANSACTIONSRESPONSE']._serialized_start=1909
+  _globals['_ENDTRANSACTIONSRESPONSE']._serialized_end=1952
 # @@protoc_insertion_point(module_scope)

@@ -191,12 +191,15 @@ class EndOpen(_message.Message):
     COMMIT_FIELD_NUMBER: _builtins.int
     KEEP_EPOCH_FIELD_NUMBER: _builtins.int
     NEW_PRODUCER_ID_FIELD_NUMBER: _builtins.int
+    NUMBERED_FIELD_NUMBER: _builtins.int
     producer_id: _builtins.int
     producer_epoch: _builtins.int
     commit: _builtins.bool
     keep_epoch: _builtins.bool
     new_producer_id: _builtins.int
     """In case that one is needed."""
+    numbered: _builtins.bool
+    """Version 2: with `keep_epoch`, the end gets the next number of its epoch."""
     def __init__(
         self,
         *,
@@ -205,10 +208,11 @@ class EndOpen(_message.Message):
         commit: _builtins.bool = ...,
         keep_epoch: _builtins.bool = ...,
         new_producer_id: _builtins.int = ...,
+        numbered: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "keep_epoch", b"keep_epoch", "new_producer_id", b"new_producer_id", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "keep_epoch", b"keep_epoch", "new_producer_id", b"new_producer_id", "numbered", b"numbered", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -246,18 +250,22 @@ class FinishEnd(_message.Message):
 
     PRODUCER_ID_FIELD_NUMBER: _builtins.int
     PRODUCER_EPOCH_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
     producer_id: _builtins.int
     """Of the markers."""
     producer_epoch: _builtins.int
+    number: _builtins.int
+    """Version 2: as in TransactionEndRow."""
     def __init__(
         self,
         *,
         producer_id: _builtins.int = ...,
         producer_epoch: _builtins.int = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["producer_epoch", b"producer_epoch", "producer_id", b"producer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -347,12 +355,15 @@ class TransactionEndRow(_message.Message):
     PRODUCER_EPOCH_FIELD_NUMBER: _builtins.int
     COMMIT_FIELD_NUMBER: _builtins.int
     EPOCH_AFTER_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
     producer_id: _builtins.int
     """Whose transaction it was: for whoever asks again."""
     producer_epoch: _builtins.int
     commit: _builtins.bool
     epoch_after: _builtins.int
     """The epoch in which its producer is from there on."""
+    number: _builtins.int
+    """From cluster version 11 on: which of the ends that keep this epoch it is, from 1; 0: it has no number."""
     def __init__(
         self,
         *,
@@ -360,10 +371,11 @@ class TransactionEndRow(_message.Message):
         producer_epoch: _builtins.int = ...,
         commit: _builtins.bool = ...,
         epoch_after: _builtins.int = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "epoch_after", b"epoch_after", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "epoch_after", b"epoch_after", "number", b"number", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -402,6 +414,7 @@ class TransactionEnd(_message.Message):
     GROUPS_FIELD_NUMBER: _builtins.int
     COORDINATOR_EPOCH_FIELD_NUMBER: _builtins.int
     IS_NEW_EPOCH_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
     producer_id: _builtins.int
     producer_epoch: _builtins.int
     """Of the producer from here on."""
@@ -412,6 +425,8 @@ class TransactionEnd(_message.Message):
     """The term of the transaction's coordinator: for Kafka's tools."""
     is_new_epoch: _builtins.bool
     """The transaction was of an earlier epoch: one that is open in this one is the next, and is not meant."""
+    number: _builtins.int
+    """As in TransactionEndRow."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Of the latter: which groups."""
@@ -426,10 +441,11 @@ class TransactionEnd(_message.Message):
         groups: _abc.Iterable[_builtins.str] | None = ...,
         coordinator_epoch: _builtins.int = ...,
         is_new_epoch: _builtins.bool = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "coordinator_epoch", b"coordinator_epoch", "groups", b"groups", "is_new_epoch", b"is_new_epoch", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id", "raft_group", b"raft_group"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "coordinator_epoch", b"coordinator_epoch", "groups", b"groups", "is_new_epoch", b"is_new_epoch", "number", b"number", "producer_epoch", b"producer_epoch", "producer_id", b"producer_id", "raft_group", b"raft_group"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
