@@ -21,7 +21,7 @@ from raftmq.consumer_groups.types import TopicPartition
 from raftmq.coordinator.transactions import TransactionCoordinator
 from raftmq.errors import InvalidArgument, NotReady, UnknownTransaction
 from raftmq.ids import CONTROLLER_GROUP, GroupId, ProducerId
-from raftmq.metadata.topics import TRANSACTIONS_TOPIC
+from raftmq.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.records.batch import partition_for_key
 from raftmq.replica.append import Ack, AppendRequest
 from raftmq.replica.transactions import NotEnlisted
@@ -150,6 +150,9 @@ class TransactionService:
             topic = self._view.topic(named.topic, f"partitions[{position}].topic", named.topic_id)
             self._view.partition(topic, named.partition, f"partitions[{position}].partition")
             partitions.append(TopicPartition(topic.topic_id, named.partition))
+        if request.groups and GROUPS_TOPIC not in self._view.cluster.image.topics:
+            # The end is told until the coordinators of these groups know it: so there have to be some.
+            await self._view.cluster.ensure_groups_topic(context.within(CREATE_WITHIN_MS))
         enlist = self._coordinator.expect_enlisted if transaction.enlisted else self._coordinator.enlist
         producer = transaction.producer_id, transaction.producer_epoch
         await enlist(at, transaction.id, producer, partitions, request.groups, context.within(LIMIT_MS))

@@ -39,8 +39,8 @@ AT_ONCE = 1_000
 """Ends in one message."""
 
 Find = Callable[[], GroupId | None]
-"""The Raft group of a part, as of now; None: there is no such part any more. Raises KeyError while this node does not
-know of it."""
+"""The Raft group of a part, as of now; None: there is no such part any more. Raises LookupError while this node does
+not know of it, or of its topic."""
 
 
 class TransactionEnds:
@@ -84,7 +84,7 @@ class TransactionEnds:
         """Empty: the part knows, or is gone; else why not."""
         try:
             at = find()
-        except KeyError:
+        except LookupError:
             return "this node has yet to hear of it"
         if at is None:
             return ""

@@ -79,3 +79,11 @@ def test_who_keeps_the_epoch_commits_nothing_behind_the_end(cluster: Groups) -> 
     with pytest.raises((NotReady, PreconditionFailed)):
         cluster.commit(7, transaction)
     assert cluster.committed() == [5]
+
+
+def test_a_transaction_ends_that_has_named_the_first_group_and_committed_nothing(cluster: Groups) -> None:
+    """Its end waited for coordinators of groups that nobody made, and so did every later user of the id."""
+    transaction = cluster.take_over()
+    enlist = transactions_pb2.EnlistRequest(transaction=transaction, groups=[GROUP])
+    cluster.call("Transactions.Enlist", enlist, transactions_pb2.EnlistResponse)
+    assert cluster.take_over().producer_epoch > transaction.producer_epoch

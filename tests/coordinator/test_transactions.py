@@ -12,14 +12,15 @@ from google.protobuf.message import Message
 from raftmq.access.callers import ANONYMOUS
 from raftmq.consumer_groups.types import TopicPartition
 from raftmq.errors import DeadlineExceeded, FencedProducer, NotLeader, NotReady, RaftmqError, TransactionAborted
-from raftmq.ids import GroupId, NodeId, Offset, ProducerId
-from raftmq.metadata.topics import TRANSACTIONS_TOPIC, CreateTopic
+from raftmq.ids import GroupId, NodeId, Offset, ProducerId, Term
+from raftmq.metadata.topics import TRANSACTIONS_TOPIC, AlterTopic, CreateTopic
 from raftmq.observe import metrics
 from raftmq.records.batch import FLAG_CONTROL, decode_records, make_batch, partition_for_key
 from raftmq.replica.local_partitions import LocalPartitions
 from raftmq.replica.transactions import TransactionEnd
 from raftmq.settings import TopicSettings
 from raftmq.transactions.machine import TransactionsMachine
+from raftmq.transactions.transaction import End
 from raftmq.v1 import broker_pb2, transactions_pb2, types_pb2
 from tests.controller.nodes import Nodes, formed
 from tests.observe.test_alerts import read
@@ -401,3 +402,17 @@ def test_batches_that_follow_each_other_keep_their_order_from_the_first_one_on(c
         transaction = cluster.end(transaction, commit=True)
     cluster.pass_time(SETTLES_S)
     assert cluster.read() == 3 * [str(sequence) for sequence in range(60)]
+
+
+def test_a_coordinator_that_has_yet_to_hear_of_a_new_partition_tells_it_once_it_has(cluster: Cluster) -> None:
+    """The one before it may have enlisted the partition."""
+    node = cluster.leader()
+    added = TopicPartition(cluster.image(node).topics["orders"].topic_id, 2)
+
+    async def tell_and_add() -> None:
+        telling = cluster.assembly(node)._ends.tell(End(ProducerId(7), 0, False, 1), Term(1), [added], [])
+        await asyncio.gather(telling, cluster.at(node).alter_topic(AlterTopic("orders", partitions=3), 20_000))
+
+    cluster.do(node, tell_and_add())
+    group = cluster.image(node).topics["orders"].partitions[2].group
+    assert cluster.group(cluster.leader(group), group).machine.next_offset == 1
