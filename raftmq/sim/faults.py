@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from raftmq.controller.disk_epochs import EPOCHS_KEY, EpochsRow
 from raftmq.errors import RaftmqError
 from raftmq.ids import CONTROLLER_GROUP, GroupId
+from raftmq.internal.v1.transactions_pb2 import TransactionEnd
 from raftmq.replica.installing import SnapshotFetch
 from raftmq.sim.disk import DiskSpeed
 from raftmq.sim.network import Cut
@@ -510,6 +511,21 @@ class Faults:
 
         for assembly in assemblies:
             assembly.decided = decided
+        return bool(assemblies)
+
+    def _late_ends(self, step: Step) -> bool:
+        """From now on, what parts of transactions are told comes once more, after at most the step's length, to
+        whoever leads then: as an attempt does that its coordinator had given up."""
+        rng, assemblies = Random(f"late ends {step.picks}"), self._cluster.assemblies
+
+        def again(end: TransactionEnd) -> None:
+            for node in self._cluster.serving(end.raft_group):
+                assert node.process is not None and node.assembly is not None  # noqa: PT018
+                self._cluster.checker.states["ends of transactions that came late"] += 1
+                self._cluster.spawn(node.process, node.assembly.end_part(end, self._cluster.plan.election_ms))
+
+        for assembly in assemblies:
+            assembly.told = lambda end: self._later(1 + rng.randrange(step.length), again, end)
         return bool(assemblies)
 
     def _orphan(self, step: Step, group: GroupId) -> None:

@@ -18,7 +18,7 @@ from raftmq.controller.disk_epochs import HistoryLost, lost_history, regain
 from raftmq.controller.formation import empty_answer, join, known_formation
 from raftmq.errors import NotReady, Unavailable
 from raftmq.ids import BootCount, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
-from raftmq.internal.v1 import peer_pb2
+from raftmq.internal.v1 import peer_pb2, transactions_pb2
 from raftmq.metadata.nodes import was_removed
 from raftmq.ports import Channel, PeerInfo, StorageError
 from raftmq.replica.installing import SnapshotFetch
@@ -51,14 +51,21 @@ class ObservedCore(NodeCore):
         """Replicas whose log could not be read, and that began anew."""
         self.decided: Callable[[GroupId], None] = lambda group: None
         """Answer of every end of a transaction that this node begins to tell, with the coordinator's group."""
+        self.told: Callable[[transactions_pb2.TransactionEnd], None] = lambda end: None
+        """Answer of every end that a part on this node is told."""
         super().__init__(*parts)
-        tell = self.transactions._tell
+        tell, self.end_part = self.transactions._tell, self._ends._end
+
+        def ending(message: transactions_pb2.TransactionEnd, timeout_ms: int) -> Any:
+            self.told(message)
+            return self.end_part(message, timeout_ms)
 
         def telling(at: GroupId, name: str, known: Transaction) -> Any:
             self.decided(at)
             return tell(at, name, known)
 
         self.transactions._tell = telling  # type: ignore[method-assign]
+        self._ends._end = ending  # type: ignore[method-assign]
 
     def group_progressed(self, group: Replica) -> None:
         super().group_progressed(group)

@@ -21,6 +21,7 @@ from raftmq.sim.retaining import records
 from raftmq.testkit.history import NEVER, History, Latest, Queue, Replica, TopicOperation, Transaction
 from raftmq.testkit.history import Outcome as Sure
 from raftmq.testkit.properties.records import fingerprints
+from raftmq.v1 import types_pb2
 
 
 class Partition(NamedTuple):
@@ -110,6 +111,33 @@ class Unit:
     outcome: Sure = Sure.FAIL
     sends: list[tuple[Send, RecordReceipt | None]] = field(default_factory=list)
     """Each with its receipt, if it was acknowledged."""
+    acknowledged: dict[tuple[Partition, int], bool] = field(default_factory=dict)
+    """Messages of a queue that it has tried to acknowledge, each with whether it was told that it has."""
+    offsets: dict[int, bool] = field(default_factory=dict)
+    """The same, for offsets of a consumer group."""
+
+
+class Keyed(NamedTuple):
+    """A record of a compacted topic. `value` None: it deletes its key."""
+
+    offset: int
+    key: bytes
+    value: bytes | None
+
+    @classmethod
+    def of(cls, offset: int, record: types_pb2.Record) -> Keyed:
+        return cls(offset, record.key, record.value if record.HasField("value") else None)
+
+
+@frozen
+class KeyedRead:
+    """What a reader was given of the offsets [first, end) of a compacted topic."""
+
+    first: int
+    end: int
+    records: tuple[Keyed, ...]
+    committed: int
+    """The last entry that any replica knew to be committed when the answer came."""
 
 
 Operation: TypeAlias = Send | OutOfRange | TopicChange
@@ -130,6 +158,10 @@ class Oracle:
         """What workers of queue groups were given, and said; by topic and group."""
         self.results: list[PublishedResults] = []
         self.transactions: list[Unit] = []
+        self.keyed: list[Keyed] = []
+        """What was acknowledged in the compacted topic, what was read of it, and what a table had in the end."""
+        self.keyed_reads: list[KeyedRead] = []
+        self.table: dict[bytes, bytes] | None = None
         self.counts: Counter[str] = Counter()
         self._values: dict[bytes, int] = {}
         self._positions: dict[tuple[str, Partition], tuple[int, int]] = {}

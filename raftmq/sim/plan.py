@@ -15,6 +15,7 @@ from raftmq.assembly import NodeCore
 from raftmq.client.types import Acks
 from raftmq.frozen import frozen
 from raftmq.sim import queueing
+from raftmq.sim.compacting import CompactionPlan, draw_compaction
 from raftmq.sim.group_plan import GroupPlan, draw_group
 from raftmq.sim.network import NetworkConditions
 from raftmq.sim.oracle import Partition
@@ -29,11 +30,11 @@ KINDS = (
     "one_link", "bridge", "ring", "flapping", "cut_client", "slow_disk", "hung_disk", "stalled_write", "failed_write",
     "failed_sync", "lost_tail", "trap", "clock_rate", "wall_jump", "transfer", "slow_network", "lossy_calls",
     "deposed", "torn_write", "corrupt_log", "corrupt_read", "slow_reads", "clock_jump", "orphaned_install",
-    "rotten_log", "old_copy", "starved", "overloaded", "orphaned_end",
+    "rotten_log", "old_copy", "starved", "overloaded", "orphaned_end", "late_ends",
 )  # fmt: skip
 """Every kind of fault; see ``faults``."""
 
-DRAWN_APART = ("rotten_log", "old_copy", "starved", "overloaded", "orphaned_end")
+DRAWN_APART = ("rotten_log", "old_copy", "starved", "overloaded", "orphaned_end", "late_ends")
 """Kinds that a seed has or has not, whatever else it draws."""
 
 LONG_SHARE = 1 / 16
@@ -103,6 +104,7 @@ class Plan:
     group: GroupPlan | None = None
     depth: DepthPlan | None = None
     transactions: TransactionPlan | None = None
+    compaction: CompactionPlan | None = None
 
     @property
     def partitions(self) -> list[Partition]:
@@ -115,6 +117,8 @@ class Plan:
             self.group.tune(assembly)
         if self.transactions is not None:
             self.transactions.tune(assembly)
+        if self.compaction is not None:
+            self.compaction.tune(assembly)
         if LETTERS in self.topics:
             assembly.dead_letters.interval_s = self.election_ms / 2000
             assembly.dead_letters.limit_ms = self.election_ms // 2
@@ -181,10 +185,7 @@ def draw(seed: int) -> Plan:
     if nodes >= 3 and not plan.queues and plan.group is None and Random(f"overload {seed}").random() < OVERLOADED:
         _overload(Random(f"overloaded {seed}"), plan)
     elif not plan.queues and plan.group is None:
-        rng = Random(f"transactions {seed}")
-        plan.transactions = draw_transactions(rng, plan)
-        if plan.transactions is not None:
-            plan.steps += _orphaned_ends(rng, plan)
+        _add_transactions_and_keys(plan)
     rng = Random(f"together {seed}")  # of its own, too
     if plan.group is not None and rng.random() < SHARED:
         _share_topic(rng, plan)
@@ -201,6 +202,15 @@ def _add_senders(plan: Plan, election: int, most: int) -> None:
     rng = Random(f"exchanges {plan.seed}")
     if rng.random() < 0.2:
         plan.published = [_thin(rng, plan.topics, election) for _ in range(rng.randint(1, most))]
+
+
+def _add_transactions_and_keys(plan: Plan) -> None:
+    """Users of transactional ids, and a compacted topic; each drawn for itself."""
+    rng = Random(f"transactions {plan.seed}")
+    plan.transactions = draw_transactions(rng, plan)
+    if plan.transactions is not None:
+        plan.steps += _troubled_ends(rng, plan)
+    plan.compaction = draw_compaction(Random(f"compaction {plan.seed}"), plan)
 
 
 def _add_rare_faults(plan: Plan, election: int) -> None:
@@ -324,10 +334,13 @@ def _absences(rng: Random, plan: Plan) -> list[Step]:
     ]
 
 
-def _orphaned_ends(rng: Random, plan: Plan) -> list[Step]:
-    """Coordinators that are lost just when they have decided."""
+def _troubled_ends(rng: Random, plan: Plan) -> list[Step]:
+    """Coordinators that are lost just when they have decided, and ends that come again."""
     lengths = [int(plan.election_ms * 1000 * rng.uniform(0, 1)) for _ in range(rng.choice((0, 2, 4)))]
-    return [Step(rng.randrange(plan.safety), "orphaned_end", length, _picks(rng)) for length in lengths]
+    steps = [Step(rng.randrange(plan.safety), "orphaned_end", length, _picks(rng)) for length in lengths]
+    if rng.random() < 0.7:
+        steps.append(Step(rng.randrange(plan.safety // 4), "late_ends", rng.choice((50_000, 200_000)), _picks(rng)))
+    return steps
 
 
 def _weather(rng: Random) -> NetworkConditions:

@@ -26,6 +26,7 @@ from raftmq.raft.types import Role
 from raftmq.sim import workload
 from raftmq.sim.client import SimChannel
 from raftmq.sim.cluster import Failure, NotWell, SimCluster
+from raftmq.sim.compacting import Compacting
 from raftmq.sim.faults import Faults
 from raftmq.sim.groups import Memberships
 from raftmq.sim.invariants import Final, Violated
@@ -160,6 +161,7 @@ class Simulation:
         self.cluster.storage_failed = self.faults.storage_failed
         self.memberships = None if plan.group is None else Memberships(self.cluster, plan.group)
         self.transacting = None if plan.transactions is None else Transacting(self.cluster, plan.transactions)
+        self.compacting = None if plan.compaction is None else Compacting(self.cluster, plan.compaction)
         self._tasks: list[tuple[Process, Task]] = []
         self._running: list[asyncio.Task[None]] = []
         self._asking: list[tuple[Process, asyncio.Task[None]]] = []
@@ -183,6 +185,8 @@ class Simulation:
             self.memberships.prime(FORM_MICROS)
         if self.transacting is not None:
             self.transacting.prime(FORM_MICROS)
+        if self.compacting is not None:
+            self.compacting.prime(FORM_MICROS)
 
     def _safety(self) -> None:
         self.phase = "safety"
@@ -207,6 +211,9 @@ class Simulation:
                     self._client(f"c{next(numbers)}", partial(consume, topic=topic, partition=partition), asks=True)
             self._client(f"b{next(numbers)}", partial(workload.ask_bounds, topic=topic), asks=True)
         self.workforce.start(self._client)
+        if self.compacting is not None:
+            self._client("k-writer", self.compacting.write)
+            self._client("k-reader", self.compacting.read, asks=True)
         if plan.named:
             alter = partial(workload.alter_topics, topics=sorted(plan.topics), pause_ms=plan.election_ms)
             self._client("alter", alter, asks=True)
@@ -326,6 +333,8 @@ class Simulation:
         cluster.expect(60_000_000, cluster.spawn(process, read()).done, "the final read does not end")
         if self.transacting is not None:
             final.read.update(self.transacting.read(60_000_000))
+        if self.compacting is not None:
+            self.compacting.end(60_000_000)
         # Settings may have been on their way to a leader.
         cluster.expect_well(60_000_000, self._unwell, "not well after the final read")
         self._read_logs(final)

@@ -35,7 +35,13 @@ class TransactionHistory:
         self._taken_over: dict[int, tuple[int, int]] = {}
         """By producer: in which epoch it was taken over last, and when that was answered."""
         self._claims: dict[str, list[Claim]] = {}
+        self._offset = 0
         self.counts = oracle.counts
+
+    def new_offset(self) -> int:
+        """One to commit, higher than all before."""
+        self._offset += 1
+        return self._offset
 
     def told(self, user: str, name: str, producer_id: int, epoch: int) -> None:
         """`user` is to go on under this producer and epoch. No other process may be."""

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.assembly import NodeCore
 from raftmq.frozen import frozen
+from raftmq.sim.network import NetworkConditions
 from raftmq.sim.retaining import RetentionPlan
 
 if TYPE_CHECKING:
@@ -16,8 +17,12 @@ if TYPE_CHECKING:
 
 SHARE = 0.25
 """Of the seeds that have neither a consumer group nor a queue group."""
+CALM = 0.5
+"""Of these: short ones with few faults, where transactions follow each other. In the others few of them get through."""
 ORDERS = "orders"
 """The topic."""
+BILLING = "billing"
+"""Its queue group, where users bill."""
 
 
 @frozen
@@ -66,6 +71,8 @@ class TransactionPlan:
     lives: tuple[UserLife, ...]
     is_primed: bool = True
     """The internal topic exists when the faults begin."""
+    lease_ms: int = 0
+    """Of the queue whose messages they acknowledge: see ``billing``. 0: they only write."""
 
     def tune(self, assembly: NodeCore) -> None:
         """Have a node that is about to start behave so."""
@@ -88,6 +95,7 @@ def draw_transactions(rng: Random, plan: Plan) -> TransactionPlan | None:
         timeout_ms=int(election * rng.choice((0.5, 1, 3))),
         lives=draw_lives(rng, plan.safety),
         is_primed=rng.random() < 0.8,
+        lease_ms=rng.choice((0, 0, 0, 200, 1_000)),
     )
 
 
@@ -103,6 +111,9 @@ def _make_room(rng: Random, plan: Plan) -> None:
     else:
         plan.retention = RetentionPlan()
     before, plan.safety = plan.safety, max(plan.safety, rng.randrange(1_500_000, 4_000_000))
+    if rng.random() < CALM:
+        plan.safety, plan.steps = rng.randrange(600_000, 1_200_000), plan.steps[::4]
+        plan.conditions, plan.sync = NetworkConditions(latency=(100, 1_500)), (300, 3_000)
     plan.steps = [replace(step, at=step.at * plan.safety // before) for step in plan.steps]
 
 
@@ -110,7 +121,7 @@ def draw_lives(rng: Random, safety: int) -> tuple[UserLife, ...]:
     """Of each id some, one after the other; the next one may be there before the last one has gone."""
     lives: list[UserLife] = []
     for number in range(rng.choice((1, 2, 2))):
-        at, keeps_epoch = rng.randrange(safety // 5), rng.random() < 0.25
+        at, keeps_epoch = rng.randrange(safety // 5), rng.random() < 0.4
         while at < safety:
             length = rng.randrange(safety // 5, safety)
             nap = (at + rng.randrange(length), rng.randrange(safety // 10, safety)) if rng.random() < 0.3 else (0, 0)

@@ -193,6 +193,7 @@ class User:
             for _ in range(rng.randint(0, plan.writes) if within else 0):
                 partitions = rng.sample(within, rng.choice((1, 1, min(2, len(within)))))
                 await _all([self._write(unit, transaction, partition) for partition in partitions])
+            await self._work_besides(unit, transaction, within)
             if rng.random() < 0.05:
                 await asyncio.sleep(plan.limit_ms * rng.uniform(0.5, 1.5) / 1000)
         except FencedProducer:
@@ -207,6 +208,9 @@ class User:
                 raise Impatient
             return transaction  # by the older protocol there is nothing to end
         return await self._end(unit, transaction, commit=rng.random() < plan.commits)
+
+    async def _work_besides(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
+        """What belongs to the transaction beside its records, in these partitions: nothing."""
 
     async def _write(self, unit: Unit, transaction: types_pb2.Transaction, partition: int) -> None:
         """One batch with a sequence, or records without one, with an id or without."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
+from raftmq.consumer_groups.machine import GroupsMachine
 from raftmq.errors import RaftmqError
 from raftmq.ids import NodeId
-from raftmq.metadata.topics import TRANSACTIONS_TOPIC
+from raftmq.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.partition.machine import PartitionMachine
+from raftmq.sim.billing import Biller, create_queue
 from raftmq.sim.client import SimChannel
 from raftmq.sim.cluster import SimCluster
 from raftmq.sim.committed_reading import WAYS, Found, Way, follow, read_whole
@@ -44,6 +46,10 @@ class Transacting:
 
     def prime(self, limit: int) -> None:
         """Somebody uses the first id, so that it has a coordinator; unless that is to happen under faults."""
+        if self.plan.lease_ms:
+            process, client = self.cluster.client("u-queue")
+            created = self.cluster.spawn(process, create_queue(client, self.plan.lease_ms))
+            self.cluster.expect(limit, created.done, "the queue was not created")
         if self.plan.is_primed:
             self._visit("u-first", [self.plan.lives[0].id], limit)
 
@@ -65,7 +71,7 @@ class Transacting:
     def _begin(self, life: UserLife, name: str) -> None:
         if self.is_over:
             return
-        user = User(self, life, name)
+        user = (Biller if self.plan.lease_ms else User)(self, life, name)
         self._users.append(user)
         self.cluster.note("users", f"{name} begins with {life.id}")
         self.history.counts["users of transactional ids"] += 1
@@ -123,13 +129,17 @@ class Transacting:
     def unsettled(self) -> str:
         """What is open still, or has yet to be told; empty: nothing."""
         image = self.cluster.assemblies[0].controller.image
-        topics = [image.topics[name] for name in (ORDERS, TRANSACTIONS_TOPIC) if name in image.topics]
+        topics = [image.topics[name] for name in (ORDERS, TRANSACTIONS_TOPIC, GROUPS_TOPIC) if name in image.topics]
         for group in [partition.group for topic in topics for partition in topic.partitions]:
             for assembly in self.cluster.assemblies:
                 replica = assembly.replicas.group(group)
                 machine = None if replica is None else replica.machine
                 if isinstance(machine, PartitionMachine) and machine.last_stable_offset < machine.next_offset:
                     return f"group {group}: readers end at {machine.last_stable_offset} of {machine.next_offset}"
+                if isinstance(machine, PartitionMachine) and any(state.transaction for _, state in machine.producers):
+                    return f"group {group}: messages are reserved"
+                if isinstance(machine, GroupsMachine) and any(one.pending for one in machine.groups.values()):
+                    return f"group {group}: offsets are in doubt"
                 if isinstance(machine, TransactionsMachine) and machine.unsettled:
                     return f"group {group}: {machine.transactions}"
         return ""

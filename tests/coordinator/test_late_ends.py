@@ -3,12 +3,16 @@ one's. On three simulated nodes."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
+from raftmq.access.callers import ANONYMOUS
+from raftmq.broker.transactions import TransactionClient
 from raftmq.coordinator.transaction_ends import TransactionEnds
+from raftmq.errors import NotReady
 from raftmq.ids import GroupId
 from raftmq.internal.v1.transactions_pb2 import EndTransactionsRequest, EndTransactionsResponse, TransactionEnd
 from raftmq.metadata import features
@@ -104,6 +108,25 @@ def test_a_late_abort_aborts_nothing_of_the_next_transaction(cluster: Parts) -> 
         cluster.tell_again()
         cluster.conclude(transaction, commit=commit)
     assert (cluster.read(1), cluster.committed(), cluster.counts()) == (["bill 2"], [2], (0, 0, 0, 1))
+
+
+def test_a_batch_that_its_end_overtakes_is_refused(cluster: Parts, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The coordinator has said that it belongs to the open transaction, and the answer is slower than the end. Nobody
+    would ever end what it began."""
+    transaction = cluster.take_over()
+    enlisted, enlist = cluster.enlist(transaction), TransactionClient.enlist
+    end = transactions_pb2.EndTransactionRequest(transaction=transaction, keep_epoch=True).SerializeToString()
+
+    async def overtaken(self: TransactionClient, *request: Any) -> None:
+        await enlist(self, *request)
+        await self._calls.serve("/raftmq.v1.Transactions/EndTransaction", end, 5_000, ANONYMOUS)
+        await asyncio.sleep(SETTLES_S)
+
+    monkeypatch.setattr(TransactionClient, "enlist", overtaken)
+    with pytest.raises(NotReady):
+        cluster.produce("late", enlisted)
+    cluster.produce("behind")
+    assert cluster.read() == ["behind"]
 
 
 def test_ends_have_numbers_only_once_all_nodes_know_of_them(cluster: Parts, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,8 +18,8 @@ Patch = pytest.MonkeyPatch
 Apply = Callable[[Patch], None]
 
 MODULES = (
-    "consensus", "voting", "pump", "snapshots", "replicas", "machines", "queues", "groups", "transactions", "control",
-    "clients",
+    "consensus", "voting", "pump", "snapshots", "replicas", "machines", "queues", "groups", "transactions",
+    "compaction", "control", "clients",
 )  # fmt: skip
 SEEDS = 500
 """How far the simulation is searched for a mutant."""

@@ -6,9 +6,12 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from raftmq.consumer_groups.group import ConsumerGroup
+from raftmq.consumer_groups.pending import ProducerEpoch
 from raftmq.coordinator.transaction_ends import TransactionEnds
 from raftmq.coordinator.transactions import TransactionCoordinator
 from raftmq.ids import Offset
+from raftmq.partition.queues.machine import Queues
 from raftmq.partition.transactions import Aborted, Transactions
 from raftmq.replica import reading
 from raftmq.replica.transactions import Enlistments
@@ -19,6 +22,7 @@ from tests.mutants.table import Patch, instead, mutant
 
 AREA = "transactions"
 COORDINATING = "tests/coordinator/test_transactions.py"
+LATE = "tests/coordinator/test_late_ends.py"
 DECIDING = "tests/transactions/test_machine.py"
 
 
@@ -105,7 +109,7 @@ def coordinator_not_asked(patch: Patch) -> None:
     patch.setattr(Enlistments, "expect", lambda self, batch, state, enlistment: None)
 
 
-@mutant(AREA)
+@mutant(AREA, LATE, "test_a_batch_that_its_end_overtakes_is_refused")
 def enlistment_not_voided(patch: Patch) -> None:
     """A batch that waited for the coordinator is appended although its transaction has ended meanwhile"""
     patch.setattr(Enlistments, "void", lambda self, producer_id: None)
@@ -118,6 +122,51 @@ def marker_of_the_same_epoch(patch: Patch) -> None:
     @instead(patch, TransactionEnds, "tell")
     async def telling(tell: Any, self: TransactionEnds, end: Any, *rest: Any) -> None:
         await tell(self, replace(end, epoch_after=end.epoch), *rest)
+
+
+@mutant(AREA)
+def ends_not_numbered(patch: Patch) -> None:
+    """Where transactions keep their epoch, an end that comes again, late, ends the next one"""
+    patch.setattr(TransactionEnds, "may_be_numbered", lambda self: False)
+
+
+@mutant(AREA, LATE, "test_a_late_commit_commits_nothing_of_the_next_transaction")
+def late_end_of_offsets(patch: Patch) -> None:
+    """A consumer group takes an end that comes again, late, for that of the offsets which are in doubt by then"""
+
+    @instead(patch, ProducerEpoch, "knows_end")
+    def knowing(knows_end: Any, *given: Any, **more: Any) -> Any:
+        return knows_end(*given, **{**more, "number": 0})
+
+
+@mutant(AREA, DECIDING, "test_that_all_parts_know_of_an_end_says_nothing_of_the_next_one")
+def late_finish_counts(patch: Patch) -> None:
+    """That all parts know of an end is taken to be said of the next one of the epoch"""
+
+    @instead(patch, TransactionsMachine, "decide")
+    def deciding(decide: Any, self: TransactionsMachine, name: str, change: Any, now: Any) -> Any:
+        known = self.transactions.get(name)
+        if isinstance(change, commands.Finish) and known is not None and known.ended is not None:
+            change = replace(change, number=known.ended.number)
+        return decide(self, name, change, now)
+
+
+@mutant(AREA)
+def aborted_acknowledgements_count(patch: Patch) -> None:
+    """Messages that a transaction has acknowledged are done, though it is aborted"""
+
+    @instead(patch, Queues, "end_transaction")
+    def ending(end: Any, *given: Any, commit: bool) -> Any:
+        return end(*given, commit=True)
+
+
+@mutant(AREA)
+def committed_offsets_dropped(patch: Patch) -> None:
+    """Offsets that a transaction has committed are forgotten at its end, whichever that is"""
+
+    @instead(patch, ConsumerGroup, "end_transaction")
+    def ending(end: Any, *given: Any, commit: bool) -> Any:
+        return end(*given, commit=False)
 
 
 @mutant(AREA)

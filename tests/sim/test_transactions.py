@@ -61,6 +61,23 @@ def test_transactions_are_whole_whoever_dies_and_none_stays_open() -> None:
     )
 
 
+def billing(seed: int) -> Plan:
+    """Users who bill, one of whom keeps its epoch, while ends come late and a node is away."""
+    lives = UserLife("id-0", 0, SECOND, "stay", keeps_epoch=True), UserLife("id-1", 0, SECOND // 2, "kill")
+    steps = [Step(0, "late_ends", 60_000, (seed, 0, 0)), Step(600_000, AWAY[seed % len(AWAY)], 200_000, (seed, 1, 0))]
+    using = replace(USING, lives=lives, lease_ms=200, commits=0.6)
+    return replace(crowded(seed), safety=SECOND, transactions=using, steps=steps)
+
+
+def test_messages_and_offsets_have_the_fate_of_their_transaction_though_ends_come_late() -> None:
+    expect_clean(
+        [run_plan(billing(seed)) for seed in range(2)],
+        "messages billed",
+        "offsets committed in transactions",
+        "ends of transactions that came late",
+    )
+
+
 def test_a_run_with_transactions_is_the_same_again() -> None:
     first, second = run(1), run(1)
     assert (first.digest, first.events, first.states) == (second.digest, second.events, second.states)
@@ -72,21 +89,26 @@ def test_some_seeds_have_transactions_and_less_of_everything_else() -> None:
     assert all(list(plan.topics) == [ORDERS] and not plan.queues for plan in plans if plan.transactions)
 
 
-BUGS: list[tuple[Callable[[Patch], None], str]] = [
-    (bugs.end_decided_twice, "T5"),
-    (bugs.never_overdue, "transactions do not end"),
-    (bugs.coordinator_not_asked, "transactions do not end"),
-    (bugs.open_records_read, "T4"),
-    (bugs.aborted_for_good, ", others ["),
+BUGS: list[tuple[Callable[[Patch], None], Callable[[int], Plan], str]] = [
+    (bugs.end_decided_twice, crowded, "T5"),
+    (bugs.never_overdue, crowded, "transactions do not end"),
+    (bugs.coordinator_not_asked, crowded, "transactions do not end"),
+    (bugs.open_records_read, crowded, "T4"),
+    (bugs.aborted_for_good, crowded, ", others ["),
+    (bugs.ends_not_numbered, billing, "L5 no phantom"),
+    (bugs.late_end_of_offsets, billing, "T7"),
+    (bugs.aborted_acknowledgements_count, billing, "T7"),
 ]
 
 
-@pytest.mark.parametrize(("bug", "caught_by"), BUGS, ids=[bug.__name__ for bug, *_ in BUGS])
-def test_a_bug_that_is_put_back_is_caught(bug: Callable[[Patch], None], caught_by: str, monkeypatch: Patch) -> None:
+@pytest.mark.parametrize(("bug", "plan", "caught_by"), BUGS, ids=[bug.__name__ for bug, *_ in BUGS])
+def test_a_bug_that_is_put_back_is_caught(
+    bug: Callable[[Patch], None], plan: Callable[[int], Plan], caught_by: str, monkeypatch: Patch
+) -> None:
     bug(monkeypatch)
     errors = []
     for seed in range(8):
-        errors.append(run(seed).error)
+        errors.append(run_plan(plan(seed)).error)
         if caught_by in errors[-1]:
             return
     raise AssertionError(f"not caught by {caught_by}: {errors}")

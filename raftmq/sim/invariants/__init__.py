@@ -1,9 +1,10 @@
 """What must hold, one property a file. ``R``: consensus, ``L``: the log as clients see it, ``C``: the controller,
-``Q``: deliveries of queues, ``O``: consumer groups and their offsets, ``T``: transactions."""
+``Q``: deliveries of queues, ``O``: consumer groups and their offsets, ``T``: transactions, ``K``:
+compacted topics."""
 
 from __future__ import annotations
 
-from raftmq.sim.invariants import clients, consensus, groups, log, metadata, queues, transactions
+from raftmq.sim.invariants import clients, compaction, consensus, groups, log, metadata, queues, transactions
 from raftmq.sim.invariants.base import Final, Invariant, Sight, Violated
 from raftmq.sim.node import SimNode
 from raftmq.sim.oracle import Oracle
@@ -23,7 +24,8 @@ def all_invariants(nodes: dict[int, SimNode], oracle: Oracle, histories: Histori
         groups.EqualGroups(), clients.ClientHistory(), queues.ExclusiveToken(), queues.NoRedelivery(),
         queues.NoVanish(), queues.Attempts(), queues.LeasesApart(), queues.OnePlace(), queues.KeyOrder(),
         queues.EffectivelyOnce(), queues.DeadLetters(), transactions.StableEnd(),
-        transactions.Decisions(histories), transactions.EqualCoordinators(),
+        transactions.Decisions(histories), transactions.EqualCoordinators(), transactions.OneFate(histories),
+        compaction.NewestOfEachKey(histories),
     ]  # fmt: skip
 
 
