@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
@@ -20,6 +20,8 @@ from tests.ecosystem import installed
 WAIT_S = 300
 """For whatever is waited for. It is for a program that is stuck, not for a slow machine."""
 LOOKS_S = 0.5
+FED, FEEDS_S = 10, 0.02
+"""So many records, so often, keep a program at work."""
 LAST_WORDS = 5_000
 """Characters of a program's log that are shown where a test failed."""
 
@@ -57,6 +59,34 @@ class Program:
             while not await asyncio.to_thread(condition):
                 assert self._process.poll() is None, f"it ended with {self._process.returncode}"
                 await asyncio.sleep(LOOKS_S)
+
+    async def works_through(
+        self,
+        kill: Callable[[], Awaitable[NodeId]],
+        first: int,
+        feed: Callable[[range], None],
+        has_done: Callable[[int], bool],
+    ) -> tuple[NodeId, int]:
+        """Kill a node in the middle of the program's work: it is fed the numbers from `first` on without a break, from
+        before it has done the first of them until it has done some that came after the death. `has_done`: all below a
+        number. Returns the node, and the number behind the last, once all are done."""
+        fed, is_enough = first, False
+
+        async def feeding() -> None:
+            nonlocal fed
+            while not is_enough:
+                await asyncio.to_thread(feed, range(fed, fed + FED))
+                fed += FED
+                await asyncio.sleep(FEEDS_S)
+
+        async with asyncio.TaskGroup() as beside:
+            beside.create_task(feeding())
+            await self.until(lambda: has_done(first + FED))
+            killed, later = await kill(), fed + 2 * FED
+            await self.until(lambda: has_done(later))
+            is_enough = True
+        await self.until(lambda: has_done(fed))
+        return killed, fed
 
 
 class Programs:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
+from functools import partial
 from pathlib import Path
 from urllib.error import URLError
 from urllib.request import Request, urlopen
@@ -76,7 +77,7 @@ def append(file: Path, numbers: range) -> None:
 
 @pytest.mark.parametrize("exactly_once", [False, True])
 async def test_lines_go_from_file_to_file(cluster: LocalCluster, programs: Programs, exactly_once: bool) -> None:
-    """A node dies, and then the worker: its successor knows the connectors, and how far they were."""
+    """A node dies while lines flow, then the worker: its successor knows the connectors, and how far they were."""
     folder = programs.folder()
     source, sink = folder / "source", folder / "sink"
 
@@ -93,19 +94,20 @@ async def test_lines_go_from_file_to_file(cluster: LocalCluster, programs: Progr
         lambda: worker.add("sink", connector_class=f"{kind}SinkConnector", file=sink, topics="copied")
     )
     await worker.program.until(lambda: has_written(LINES))
-    append(source, range(LINES, 2 * LINES))
-    killed = await kill_leader(cluster, "copied")
-    await worker.program.until(lambda: has_written(2 * LINES))
+    await worker.program.until(lambda: read(cluster, "connect-offsets"))
+    killed, count = await worker.program.works_through(
+        partial(kill_leader, cluster, "copied"), LINES, partial(append, source), has_written
+    )
     worker.program.kill()
     await cluster.start(killed)
-    append(source, range(2 * LINES, 3 * LINES))
+    append(source, range(count, count + LINES))
     worker = Worker(cluster, programs, exactly_once)
-    await worker.program.until(lambda: has_written(3 * LINES))
+    await worker.program.until(lambda: has_written(count + LINES))
     assert await asyncio.to_thread(worker.runs, "source", "sink")
     worker.program.stop()
     copies = Counter(message.value().decode() for message in await asyncio.to_thread(read, cluster, "copied"))
-    assert copies.keys() == {f"line {number}" for number in range(3 * LINES)}
+    assert copies.keys() == {f"line {number}" for number in range(count + LINES)}
     if exactly_once:
         assert set(copies.values()) == {1}
     else:
-        assert sum(copies.values()) < 2 * len(copies), "a successor goes on where it was, and does not begin again"
+        assert copies["line 0"] == 1, "a successor goes on where it was, and does not begin again"

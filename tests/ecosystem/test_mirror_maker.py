@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -59,7 +60,8 @@ def start(programs: Programs, here: LocalCluster, there: LocalCluster, *, exactl
 async def test_a_topic_is_copied(
     cluster: LocalCluster, another: LocalCluster, programs: Programs, exactly_once: bool
 ) -> None:
-    """A node of each cluster dies, and then the program. A group that moves to the other cluster goes on there."""
+    """A node of each cluster dies while records flow, and then the program. A group that moves to the other cluster
+    goes on there."""
 
     def numbers(messages: list[Message]) -> Counter[int]:
         return Counter(int(message.value()) for message in messages)
@@ -67,28 +69,32 @@ async def test_a_topic_is_copied(
     def has_copied(count: int) -> bool:
         return numbers(read(another, COPY)).keys() >= set(range(count))
 
-    async def go_on(part: int) -> None:
-        records = [(None, f"{number}") for number in range(part * COUNT, (part + 1) * COUNT)]
-        await asyncio.to_thread(write, cluster, TOPIC, records)
-        await copying.until(lambda: has_copied((part + 1) * COUNT))
+    def feed(more: range) -> None:
+        write(cluster, TOPIC, [(None, f"{number}") for number in more])
+
+    async def go_on(first: int) -> None:
+        await asyncio.to_thread(feed, range(first, first + COUNT))
+        await copying.until(lambda: has_copied(first + COUNT))
 
     await asyncio.to_thread(create, cluster, TOPIC)
     copying = start(programs, cluster, another, exactly_once=exactly_once)
     await go_on(0)
     assert len(await asyncio.to_thread(read, cluster, TOPIC, GROUP)) == COUNT
     await copying.until(lambda: has_offsets(another, COPY, GROUP))
-    first, second, _ = await asyncio.gather(kill_leader(cluster, TOPIC), kill_leader(another, COPY), go_on(1))
+    await copying.until(lambda: read(another, "mm2-offsets.here.internal"))
+    second, count = await copying.works_through(partial(kill_leader, another, COPY), COUNT, feed, has_copied)
+    first, count = await copying.works_through(partial(kill_leader, cluster, TOPIC), count, feed, has_copied)
     copying.kill()
     await cluster.start(first)
     await another.start(second)
     copying = start(programs, cluster, another, exactly_once=exactly_once)
-    await go_on(2)
+    await go_on(count)
     copying.stop()
     found = numbers(await asyncio.to_thread(read, another, COPY))
     if exactly_once:
         assert set(found.values()) == {1}
     else:
-        assert found.total() < 4 * COUNT, "it has begun again, and not gone on"
+        assert min(found[number] for number in range(COUNT)) == 1, "it has begun again, and not gone on"
     rest = numbers(await asyncio.to_thread(read, another, COPY, GROUP))
-    assert rest.keys() >= set(range(COUNT, 3 * COUNT))
-    assert len(rest) < 3 * COUNT, "the group has begun again, and not gone on"
+    assert rest.keys() >= set(range(COUNT, count + COUNT))
+    assert len(rest) < count + COUNT, "the group has begun again, and not gone on"
