@@ -217,7 +217,10 @@ class Faults:
         return True
 
     def _anybody_suspect(self) -> bool:
-        return any(node.is_missed or any(row.suspect for row in node.durable.rows.values()) for node in self._nodes)
+        return any(
+            node.is_put_back or node.is_missed or any(row.suspect for row in node.durable.rows.values())
+            for node in self._nodes
+        )
 
     def _may_lose(self, node: SimNode) -> bool:
         """What its disk has synced: of two replicas no majority can do without one."""

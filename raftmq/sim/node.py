@@ -67,6 +67,12 @@ class ObservedCore(NodeCore):
         self.transactions._tell = telling  # type: ignore[method-assign]
         self._ends._end = ending  # type: ignore[method-assign]
 
+    def keep_everything(self) -> None:
+        """From now on nothing is trimmed or compacted by this node's decision, whatever topics say, now or later."""
+        maintenance = self.replicas.maintenance
+        maintenance.apply_settings({}, {})
+        maintenance.apply_settings = lambda *settings: None  # type: ignore[method-assign]
+
     def group_progressed(self, group: Replica) -> None:
         super().group_progressed(group)
         self.touched.add(group.id)

@@ -326,8 +326,10 @@ class Simulation:
                 for partition in self.plan.partitions if self.transacting is None else ():
                     final.read[partition] = await workload.read_whole(client, *partition)
 
-        for node in final.nodes:
-            node.core.replicas.maintenance.apply_settings({}, {})  # what is read now is judged as a whole
+        # A write that was to fail may have been one of the last.
+        cluster.expect_well(60_000_000, self._unwell, "not well after the last clients")
+        for assembly in cluster.assemblies:
+            assembly.keep_everything()  # what is read now is judged as a whole
         self.workforce.rest()
         cluster.expect_well(60_000_000, self._unwell, "not well before the final read")  # a trim may be under way still
         cluster.expect(60_000_000, cluster.spawn(process, read()).done, "the final read does not end")
