@@ -21,7 +21,7 @@ from raftmq.broker.fields import duration_ms, expect_named
 from raftmq.broker.methods import MethodHandler, by_controller
 from raftmq.broker.produce import PLAIN_RECORDS_MAX, PRODUCE, TIMEOUT_MAX_MS
 from raftmq.broker.view import MetadataView, RoundRobin
-from raftmq.controller.controller import Decide
+from raftmq.controller.decisions import Decide
 from raftmq.errors import (
     InvalidArgument,
     MessageTooLarge,
@@ -35,6 +35,7 @@ from raftmq.exchanges import Route, Router, Step
 from raftmq.ids import CONTROLLER_GROUP
 from raftmq.metadata import exchanges as decisions
 from raftmq.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_routing_key
+from raftmq.metadata.features import AMQP
 from raftmq.metadata.image import MetadataImage, TopicRecord
 from raftmq.records.batch import (
     HEADER_NAME_BYTES_MAX,
@@ -46,6 +47,7 @@ from raftmq.records.batch import (
     partition_for_key,
 )
 from raftmq.rpc.interceptor import told
+from raftmq.rpc.turns import in_turn
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 
 PUBLISH = "/raftmq.v1.Exchanges/Publish"
@@ -278,10 +280,12 @@ class ExchangeService:
         self._publishing = publishing
 
     def entries(self) -> dict[str, MethodHandler]:
+        declare = by_controller(self.declare_exchange, name="exchange")
+        bind = by_controller(self.bind, exchange="exchange")
         return {
-            "Exchanges.DeclareExchange": by_controller(self.declare_exchange, name="exchange"),
+            "Exchanges.DeclareExchange": self._view.understood(declare, AMQP, lambda request: request.label),
             "Exchanges.DeleteExchange": by_controller(self.delete_exchange, name="exchange"),
-            "Exchanges.Bind": by_controller(self.bind, exchange="exchange"),
+            "Exchanges.Bind": self._view.understood(bind, AMQP, lambda request: request.binding.label),
             "Exchanges.Unbind": by_controller(self.unbind, exchange="exchange"),
             "Exchanges.ListExchanges": MethodHandler(self.list_exchanges, reads=True),
             "Exchanges.TraceRoute": MethodHandler(self.trace_route, reads=True),
@@ -291,11 +295,13 @@ class ExchangeService:
     async def declare_exchange(
         self, request: exchanges_pb2.DeclareExchangeRequest, context: CallContext
     ) -> exchanges_pb2.DeclareExchangeResponse:
-        exchange = decisions.ExchangeDeclared(request.name, _kind_of(request), request.alternate_exchange)
+        exchange = decisions.ExchangeDeclared(
+            request.name, _kind_of(request), request.alternate_exchange, request.label
+        )
         image = await self._decide(
             lambda image: decisions.declare_exchange(image, exchange), context, validate_only=request.validate_only
         )
-        return self._changed(exchanges_pb2.DeclareExchangeResponse, image, request.name)
+        return self._changed(exchanges_pb2.DeclareExchangeResponse, image, request.name, brief=request.brief)
 
     async def delete_exchange(
         self, request: exchanges_pb2.DeleteExchangeRequest, context: CallContext
@@ -312,20 +318,20 @@ class ExchangeService:
         image = await self._decide(
             lambda image: decisions.bind(image, request.exchange, binding), context, validate_only=request.validate_only
         )
-        return self._changed(exchanges_pb2.BindResponse, image, request.exchange)
+        return self._changed(exchanges_pb2.BindResponse, image, request.exchange, brief=request.brief)
 
     async def unbind(self, request: exchanges_pb2.UnbindRequest, context: CallContext) -> exchanges_pb2.UnbindResponse:
         binding = _binding_of(request.binding)
         image = await self._decide(lambda image: decisions.unbind(image, request.exchange, binding), context)
-        return self._changed(exchanges_pb2.UnbindResponse, image, request.exchange)
+        return self._changed(exchanges_pb2.UnbindResponse, image, request.exchange, brief=request.brief)
 
-    def _changed(self, response_class: type[Changed], image: MetadataImage, name: str) -> Changed:
+    def _changed(self, response_class: type[Changed], image: MetadataImage, name: str, *, brief: bool) -> Changed:
         """The response that shows the exchange as it is in `image`."""
         exchange = image.exchanges.get(name)
         if exchange is None:
             raise UnknownExchange(f"exchange {name} was changed, and deleted at once", outcome=Outcome.APPLIED)
         return response_class(
-            header=self._view.controller_header(), exchange=_info(exchange), metadata_version=image.version
+            header=self._view.controller_header(), exchange=_info(exchange, brief=brief), metadata_version=image.version
         )
 
     async def list_exchanges(
@@ -333,12 +339,15 @@ class ExchangeService:
     ) -> exchanges_pb2.ListExchangesResponse:
         await self._view.until_replayed(context)
         image = self._view.cluster.image
-        names = set(request.names) & image.exchanges.keys() if request.names else image.exchanges.keys()
-        return exchanges_pb2.ListExchangesResponse(
-            header=self._view.controller_header(),
-            exchanges=[_info(image.exchanges[name]) for name in sorted(names)],
-            metadata_version=image.version,
-        )
+        names = {name for name in request.names if name in image.exchanges} if request.names else image.exchanges.keys()
+        header = self._view.controller_header()
+        response = exchanges_pb2.ListExchangesResponse(header=header, metadata_version=image.version)
+        async for name in in_turn(sorted(names)):
+            info = response.exchanges.add()
+            info.CopyFrom(_info(image.exchanges[name], brief=True))
+            async for binding in in_turn(() if request.brief else image.exchanges[name].bindings):
+                info.bindings.append(wire_binding(binding))
+        return response
 
     async def trace_route(
         self, request: exchanges_pb2.TraceRouteRequest, context: CallContext
@@ -372,13 +381,14 @@ def _binding_of(wire: exchanges_pb2.Binding) -> Binding:
     if any_of is None:
         raise InvalidArgument(f"match {wire.match} is not known here", field="binding.match")
     headers = sorted(BindingHeader(header.name, header.value) for header in wire.headers)
-    return Binding(wire.topic, wire.exchange, wire.routing_key, tuple(headers), any_of)
+    return Binding(wire.topic, wire.exchange, wire.routing_key, tuple(headers), any_of, wire.label)
 
 
-def _wire(binding: Binding) -> exchanges_pb2.Binding:
+def wire_binding(binding: Binding) -> exchanges_pb2.Binding:
     wire = exchanges_pb2.Binding(
         routing_key=binding.routing_key,
         headers=[types_pb2.Header(name=name, value=value) for name, value in binding.headers],
+        label=binding.label,
     )
     if binding.topic:
         wire.topic = binding.topic
@@ -389,12 +399,13 @@ def _wire(binding: Binding) -> exchanges_pb2.Binding:
     return wire
 
 
-def _info(exchange: ExchangeRecord) -> exchanges_pb2.ExchangeInfo:
+def _info(exchange: ExchangeRecord, *, brief: bool = False) -> exchanges_pb2.ExchangeInfo:
     return exchanges_pb2.ExchangeInfo(
         name=exchange.name,
         kind=exchanges_pb2.ExchangeKind.ValueType(exchange.kind),
         alternate_exchange=exchange.alternate,
-        bindings=[_wire(binding) for binding in exchange.bindings],
+        bindings=() if brief else [wire_binding(binding) for binding in exchange.bindings],
+        label=exchange.label,
     )
 
 
@@ -402,7 +413,7 @@ def _steps(steps: Iterable[Step]) -> list[exchanges_pb2.RouteStep]:
     return [
         exchanges_pb2.RouteStep(
             exchange=step.exchange,
-            bindings=[_wire(binding) for binding in step.bindings],
+            bindings=[wire_binding(binding) for binding in step.bindings],
             alternate_exchange=step.alternate,
         )
         for step in steps

@@ -8,6 +8,7 @@ from itertools import count
 from typing import Any
 
 from raftmq import status
+from raftmq.broker.queues import dead_letters
 from raftmq.broker.queues.dead_letters import DeadLetters
 from raftmq.client import settling
 from raftmq.client.queue_message import Lease as Holding
@@ -17,7 +18,7 @@ from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
 from raftmq.ids import Offset
 from raftmq.partition.queues import ops, rows
 from raftmq.partition.queues.commands import DONE, Cancel, Redrive, Status
-from raftmq.partition.queues.group import Now, QueueCounter, QueueGroup, RecordState
+from raftmq.partition.queues.group import Now, QueueCounter, QueueGroup
 from raftmq.partition.queues.leases import Lease, Leases
 from raftmq.partition.queues.machine import Queues
 from raftmq.partition.queues.offset_set import OffsetSet
@@ -27,6 +28,8 @@ from raftmq.replica.partition_leader import PartitionLeader, SettledBatches
 from raftmq.replica.queues.group_leader import QueueGroupLeader
 from raftmq.replica.queues.peek import Peeked, PeekRequest
 from raftmq.replica.queues.requests import PublishRequest, SettleRequest
+from raftmq.replica.queues.sweeper import Sweeper
+from raftmq.replica.queues.worker_line import WorkerLine
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "queues"
@@ -35,6 +38,8 @@ LEASES = "tests/partition/queues/test_leases.py"
 ORDER = "tests/partition/queues/test_order_and_time.py"
 LETTERS = "tests/broker/test_dead_letters.py"
 KEEPING = "tests/partition/queues/test_keeping.py"
+ON_TIME = "tests/broker/test_queue_losses.py"
+TURNS = "tests/broker/test_queue_turns.py"
 TOGETHER = "tests/replica/test_verdicts_with_batch.py"
 
 
@@ -283,35 +288,29 @@ def letters_taken_for_sent(patch: Patch) -> None:
     """A dead letter counts as copied whatever became of its copy."""
 
     @instead(patch, DeadLetters, "_send")
-    async def sending(send: Any, self: DeadLetters, *letter: Any) -> bool:
+    async def sending(send: Any, self: DeadLetters, *letter: Any) -> None:
         await send(self, *letter)
-        return True
 
 
 @mutant(AREA, LETTERS, "test_a_copy_goes_again_under_the_same_id_and_the_next_parking_under_another")
 def letters_sent_under_new_ids(patch: Patch) -> None:
     """A dead letter that is copied again is another message each time."""
-    send, attempts = DeadLetters._send, count()
+    attempts = count()
 
-    async def sending(self: DeadLetters, topic: Any, partition: Any, group: Any, letter: Peeked, record: Any) -> bool:
-        anew = replace(letter, parked_tick=letter.parked_tick + next(attempts))
-        return await send(self, topic, partition, group, anew, record)
+    @instead(patch, dead_letters, "_letter")
+    def making(make: Any, *parked: Any) -> Any:
+        letter = make(*parked)
+        return replace(letter, message_id=f"{letter.message_id}-{next(attempts)}")
 
-    patch.setattr(DeadLetters, "_send", sending)
 
-
-@mutant(AREA, LETTERS, "test_what_cannot_be_copied_stays_and_keeps_nobody_behind_it")
+@mutant(AREA, ON_TIME, "test_dead_letters_wait_for_their_exchange")
 def letters_tried_once(patch: Patch) -> None:
     """A leader copies each dead letter once, and never looks back."""
+    tried: dict[tuple[DeadLetters, int, int], OffsetSet] = {}
 
-    @instead(patch, DeadLetters, "_copy_batch")
-    async def looking(look: Any, self: DeadLetters, topic: Any, partition: Any, group: Any) -> None:
-        key = (group.id, partition.group)
-        before = self._next.get(key, 0)
-        leader = await self._view.queues.group(partition.group, group)
-        seen, _ = await leader.peek(PeekRequest(RecordState.PARKED, before, 100, unrouted=True))
-        await look(self, topic, partition, group)
-        self._next[key] = seen[-1].offset + 1 if seen else before
+    @instead(patch, DeadLetters, "copy")
+    async def copying(copy: Any, self: DeadLetters, partition: int, queue: int, _stuck: OffsetSet) -> Any:
+        return await copy(self, partition, queue, tried.setdefault((self, partition, queue), OffsetSet()))
 
 
 @mutant(AREA, "tests/replica/test_queue_peek.py", "test_dead_letters_that_are_to_be_copied_come_with_their_own_records")
@@ -324,6 +323,66 @@ def letter_of_another(patch: Patch) -> None:
         if request.unrouted:
             found = [replace(one, record=found[0].record) for one in found]
         return found, following
+
+
+# -- what ends without a worker, and whose turn it is ------------------------------------------------------------------
+
+
+@mutant(AREA, ON_TIME, "test_a_leased_message_expires_when_it_comes_back_and_a_redriven_one_never")
+def expired_not_parked(patch: Patch) -> None:
+    """What expires is gone, though its group parks it."""
+    patch.setattr(QueueGroup, "lose", QueueGroup.close)
+
+
+@mutant(AREA, ON_TIME, "test_a_message_beside_the_log_has_its_own_age")
+def expired_too_young(patch: Patch) -> None:
+    """When the oldest message of a group expires, the others do, too."""
+
+    async def all_of_them(self: Sweeper, _first: int, _wall_ms: int) -> int:
+        return self._leader.next_offset
+
+    patch.setattr(Sweeper, "_first_since", all_of_them)
+
+
+@mutant(AREA, ON_TIME, "test_of_three_in_a_queue_of_two_the_second_comes_first")
+def granted_beyond_the_limit(patch: Patch) -> None:
+    """A grant does not wait until what is too much has gone."""
+    patch.setattr(Sweeper, "before_grant", lambda self, state, call: None)
+
+
+@mutant(AREA, ON_TIME, "test_releases_count_for_the_limit_unless_nobody_saw_the_message")
+def releases_without_limit(patch: Patch) -> None:
+    """A message comes back however often it was delivered."""
+
+    def coming_back(group: QueueGroup, offset: int, _error: str, now: Now) -> Status:
+        group.give_back(offset, now)
+        return Status.OK
+
+    patch.setattr(ops, "_come_back", coming_back)
+
+
+@mutant(AREA, ON_TIME, "test_what_does_not_fit_an_answer_was_not_delivered")
+def unseen_delivery_counted(patch: Patch) -> None:
+    """A message that nobody has seen counts as delivered."""
+
+    @instead(patch, ops, "settle")
+    def settling(settle: Any, group: QueueGroup, op: Any, now: Now) -> Any:
+        return settle(group, replace(op, undelivered=False), now)
+
+
+@mutant(AREA, TURNS, "test_a_priority_holds_for_a_record_that_has_just_come")
+def granted_before_priorities_are_read(patch: Patch) -> None:
+    """What is ready is granted, whatever has come since."""
+    patch.setattr(Sweeper, "urgent_below", lambda self, state: 0)
+
+
+@mutant(AREA, TURNS, "test_the_worker_with_the_leases_is_active_under_the_next_leader")
+def active_worker_forgotten(patch: Patch) -> None:
+    """Under a new leader the first worker to ask is active, whoever has messages."""
+
+    @instead(patch, WorkerLine, "__init__")
+    def beginning(init: Any, self: WorkerLine, _leases: Leases) -> None:
+        init(self, Leases())
 
 
 # -- depth -------------------------------------------------------------------------------------------------------------

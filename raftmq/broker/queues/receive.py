@@ -13,9 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import struct
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from operator import itemgetter
 from random import Random
 from typing import Any
 
@@ -53,6 +55,7 @@ LIMIT_MS = 10_000
 TOKEN_VERSION = 1
 _TOKEN = struct.Struct(f">BIQQ{SECRET_BYTES}s")
 _PARTITION = struct.Struct(">BI")
+_CONTENT = struct.Struct(f">{_PARTITION.size}xQQ{SECRET_BYTES}s")
 _SUCCESS = frozenset({Status.OK, Status.DUPLICATE})
 """Of these a response says nothing."""
 
@@ -75,9 +78,23 @@ def unpack_token(token: bytes) -> DeliveryToken:
     return DeliveryToken(lease, offset, secret)
 
 
+def unpack_tokens(tokens: Sequence[bytes]) -> list[DeliveryToken]:
+    """As ``unpack_token``, without a call of a Python function for each."""
+    return list(map(partial(tuple.__new__, DeliveryToken), _CONTENT.iter_unpack(b"".join(tokens))))
+
+
+def common_partition(tokens: Sequence[bytes]) -> PartitionId | None:
+    """The partition of `tokens`, if there are some, and all are tokens of the same: the usual case, found at once."""
+    copied = tokens[:]
+    if set(map(len, copied)) != {_TOKEN.size} or len(set(map(itemgetter(slice(_PARTITION.size)), copied))) != 1:
+        return None
+    version, partition = _PARTITION.unpack_from(copied[0])
+    return PartitionId(partition) if version == TOKEN_VERSION else None
+
+
 def add_statuses(response: Any, statuses: Sequence[Status]) -> None:
     """What became of the tokens of a request, by position, in its response."""
-    if all(found in _SUCCESS for found in statuses):
+    if _SUCCESS.issuperset(statuses):
         return
     expired = status.to_message(LeaseExpired("the lease is over: another worker may have the message"))
     for position, found in enumerate(statuses):
@@ -131,6 +148,8 @@ class ReceiveMethod:
             return await self._from_any(topic, request, context.narrowed(_limit_ms(request)))
         partition = self._view.partition(topic, request.partition)
         group = await self._group(request, context)
+        if group is None:
+            return queue_pb2.ReceiveResponse(header=self._view.header(partition.group))
         asked = ReceiveRequest(
             request.worker,
             request.max_messages or 1,
@@ -138,39 +157,44 @@ class ReceiveMethod:
             lease_ms_of(request, group.settings.lease_ms),
             context.wait_ms(max_wait_ms(request)),
             request.attempt_id,
+            request.leave,
         )
-        leader = await self._view.queues.group(partition.group, group)
-        if not request.acks:
-            return self._answer(request.partition, await leader.receive(asked), self._view.header(partition.group))
-        tokens = [unpack_token(token) for token in request.acks]
-        acks = SettleRequest(tokens, SettleKind.ACK, context.within(LIMIT_MS))
-        statuses, received = await leader.ack_and_receive(acks, asked)
+        leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
+        statuses = None
+        if request.acks:
+            acks = SettleRequest(unpack_tokens(request.acks), SettleKind.ACK, limit_ms)
+            statuses, received = await leader.ack_and_receive(acks, asked)
+        else:
+            received = await leader.receive(asked)
+            if not (received.deliveries or asked.wait_ms or asked.leaves):
+                # A leader that was deposed without knowing it would say that there is nothing.
+                await self._view.host.barrier(partition.group, limit_ms)
         response = self._answer(request.partition, received, self._view.header(partition.group))
-        response.acked.SetInParent()
-        add_statuses(response.acked, statuses)
+        response.single_active_worker = group.settings.single_active_worker
+        if statuses is not None:
+            response.acked.SetInParent()
+            add_statuses(response.acked, statuses)
         return response
 
-    async def _group(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> QueueGroupRecord:
+    async def _group(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> QueueGroupRecord | None:
+        """Made if it is new; None: it is not, for a worker that leaves."""
         groups = self._view.cluster.queue_groups
         known = groups.known(request.topic, request.group)
-        return known or await groups.ensure(request.topic, request.group, context.within(LIMIT_MS))
+        if known or request.leave:
+            return known
+        return await groups.ensure(request.topic, request.group, context.within(LIMIT_MS))
 
     @staticmethod
     def _answer(partition: int, received: Received, header: Any) -> queue_pb2.ReceiveResponse:
-        response = queue_pb2.ReceiveResponse(
-            header=header, lease=milliseconds(received.lease_ms), waited=milliseconds(received.waited_ms)
-        )
-        add, secret = response.messages.add, received.secret
+        lasts, waited = milliseconds(received.lease_ms), milliseconds(received.waited_ms)
+        response = queue_pb2.ReceiveResponse(header=header, lease=lasts, waited=waited, ready=received.ready)
+        # Assigning fields takes less time than naming them as arguments, and `record` is copied only once.
+        add, secret, pack = response.messages.add, received.secret, partial(_TOKEN.pack, TOKEN_VERSION, partition)
         for lease, offset, record, attempt, failures, wall_ms in received.deliveries:
-            add(
-                partition=partition,
-                offset=offset,
-                token=pack_token(partition, lease, offset, secret),
-                record=record,
-                attempt=attempt,
-                failures=failures,
-                append_time_ms=wall_ms,
-            )
+            message = add()
+            message.partition, message.offset, message.token = partition, offset, pack(lease, offset, secret)
+            message.attempt, message.failures, message.append_time_ms = attempt, failures, wall_ms
+            message.record.CopyFrom(record)
         return response
 
     # -- any partition -----------------------------------------------------------------------------------------------
@@ -179,7 +203,7 @@ class ReceiveMethod:
         self, topic: TopicRecord, request: queue_pb2.ReceiveRequest, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
         """From the first partition that has messages. Raises an error of the partitions if none answers."""
-        wait_ms = context.wait_ms(max_wait_ms(request))
+        wait_ms = 0 if request.leave else context.wait_ms(max_wait_ms(request))
         if len(self._turns) >= TURNS_MAX:
             self._turns.clear()  # clients may name any number of groups
         turn = self._turns.get((request.topic, request.group), 0)
@@ -252,8 +276,20 @@ def _has_messages(answer: queue_pb2.ReceiveResponse | RaftmqError) -> bool:
     return not isinstance(answer, RaftmqError) and bool(answer.messages)
 
 
-_releases: set[asyncio.Task[None]] = set()
+_background: set[asyncio.Task[None]] = set()
 """The event loop keeps no task alive by itself."""
+
+
+def in_background(work: Callable[[], Awaitable[object]]) -> None:
+    """Do what time would do as well, only later: errors do not matter."""
+
+    async def attempt() -> None:
+        with suppress(RaftmqError):
+            await work()
+
+    task = asyncio.create_task(attempt(), name="queue-release")
+    _background.add(task)
+    task.add_done_callback(_background.discard)
 
 
 def _release_unused(
@@ -264,19 +300,13 @@ def _release_unused(
 
     async def release() -> None:
         context = CallContext.starting(LIMIT_MS, NODE)
-        try:
-            found = await calls.call(METHOD, _ended(request), context) if answer is None else answer
-            if found.messages:
-                unused = queue_pb2.ReleaseRequest(
-                    topic=request.topic, group=request.group, tokens=[message.token for message in found.messages]
-                )
-                await calls.call(RELEASE, unused, context)
-        except RaftmqError:
-            return  # the leases run out by themselves
+        found = await calls.call(METHOD, _ended(request), context) if answer is None else answer
+        if found.messages:
+            unused = queue_pb2.ReleaseRequest(topic=request.topic, group=request.group, undelivered=True)
+            unused.tokens.extend(message.token for message in found.messages)
+            await calls.call(RELEASE, unused, context)
 
-    task = asyncio.create_task(release(), name="queue-release")
-    _releases.add(task)
-    task.add_done_callback(_releases.discard)
+    in_background(release)
 
 
 def _ended(request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveRequest:
@@ -305,6 +335,8 @@ def _check_acks(request: queue_pb2.ReceiveRequest) -> None:
     """Raises InvalidArgument."""
     if len(request.acks) > ACKS_MAX:
         raise InvalidArgument(f"{len(request.acks)} tokens, at most {ACKS_MAX}", field="acks")
+    if common_partition(request.acks) == request.partition:
+        return
     for position, token in enumerate(request.acks):
         if partition_of(token, position, "acks") != request.partition:
             raise InvalidArgument("is of another partition", field=f"acks[{position}]")

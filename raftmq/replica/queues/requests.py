@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import groupby
+from operator import itemgetter
 from typing import NamedTuple
 
 from raftmq.frozen import frozen
-from raftmq.ids import LeaseId, Offset, ProducerId, QueueId
+from raftmq.ids import LeaseId, ProducerId, QueueId
 from raftmq.partition.queues.commands import Settle
 from raftmq.partition.queues.commands import SettleKind as SettleKind
 from raftmq.partition.queues.group import GroupCounts
@@ -31,13 +33,15 @@ class ReceiveRequest:
     """How long to wait where no message is ready."""
     attempt_id: str = ""
     """A repeated call under the same id gets the same messages, if the first answer was lost. Empty: no repetition."""
+    leaves: bool = False
+    """The worker is gone: it takes nothing, by this call or by those that wait."""
 
 
 class Delivery(NamedTuple):
     """A message that is leased to a worker."""
 
     lease: int
-    offset: Offset
+    offset: int
     record: types_pb2.Record
     attempt: int
     failures: int
@@ -56,6 +60,8 @@ class Received:
     waited_ms: int
     """How long the call waited before the lease was proposed."""
     deliveries: list[Delivery]
+    ready: int = 0
+    """Messages that are left, unseen ones included."""
 
 
 # -- settle ------------------------------------------------------------------------------------------------------------
@@ -88,6 +94,8 @@ class SettleRequest:
     """Of RETRY and PARK: what went wrong, for operators."""
     processed_keys: Sequence[bytes] = ()
     """Of ACK: one for each message, remembered in the same step; empty: none."""
+    undelivered: bool = False
+    """Of RELEASE: nobody has seen them."""
 
     def ops(self, queue: QueueId, leases: Leases) -> list[Settle]:
         """One op for each of `leases`, which are those of its tokens."""
@@ -96,6 +104,7 @@ class SettleRequest:
             Settle(
                 queue, LeaseId(lease), secret, self.kind, [self.tokens[position].offset for position in positions],
                 self.delay_ms, self.reason, self.error, [keys[position] for position in positions] if keys else (),
+                self.undelivered,
             )
             for (lease, secret), positions in leases.items()
         ]  # fmt: skip
@@ -134,8 +143,11 @@ class PublishRequest:
 
 def by_lease(tokens: Sequence[DeliveryToken]) -> Leases:
     leases: Leases = {}
-    for position, (lease, _, secret) in enumerate(tokens):
-        leases.setdefault((lease, secret), []).append(position)
+    first = 0
+    for lease, run in groupby(map(itemgetter(0, 2), tokens)):
+        after = first + len(list(run))
+        leases.setdefault(lease, []).extend(range(first, after))
+        first = after
     return leases
 
 
