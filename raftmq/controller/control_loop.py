@@ -76,6 +76,8 @@ class ControlLoop:
         self._term: Term | None = None
         self._sessions: Sessions | None = None
         self._resting: dict[GroupId, int] = {}
+        self._balanced: tuple[object, int] = None, 0
+        """The topics, and ``leader_news``, when every partition was last found to have its preferred leader."""
         self._yielded: dict[GroupId, int] = {}
         self._complained: str | None = None
         self._registered_in: MetadataImage | None = None
@@ -160,8 +162,9 @@ class ControlLoop:
         now = self._clock.tick()
         self._yielded = {group: until for group, until in self._yielded.items() if until > now}
         is_short = self._host.replicas.heartbeats.disk is not DiskLevel.AMPLE
-        led, resting = self._host.replicas.led, {CONTROLLER_GROUP, *self._yielded}
-        candidates = sorted(g for g in led if g not in resting and (is_short or self._lags(led[g], now)))
+        replicas, resting = self._host.replicas, {CONTROLLER_GROUP, *self._yielded}
+        bad = replicas.led if is_short else [group.id for group in replicas.unwritten() if self._lags(group, now)]
+        candidates = sorted(group for group in bad if group not in resting)
         for group in candidates[:TRANSFERS_AT_ONCE]:
             self._yielded[group] = now + REST_AFTER_YIELD_MS
             disk = "low" if is_short else "slow"
@@ -173,8 +176,8 @@ class ControlLoop:
                 _log.info("moving leadership off a bad disk", group=group, disk=disk, to=target)
 
     def _lags(self, group: Replica, now: Tick) -> bool:
-        if group.node.persisted_index == group.node.last_index or not group.is_leader:
-            return False  # most disks keep up; or a newer leader was just heard, and this leadership is about to end
+        if not group.is_leader:
+            return False  # a newer leader was just heard, and this leadership is about to end
         leadership = self._host.replicas.leadership(group.id)
         return leadership is not None and leadership.in_sync.leader_lags(now)
 
@@ -206,8 +209,13 @@ class ControlLoop:
         assert self._sessions is not None
         now = self._clock.tick()
         self._resting = {group: until for group, until in self._resting.items() if until > now}
-        image = self._controller.image
+        image, news = self._controller.image, self._host.replicas.leader_news
+        if self._balanced[0] is image.topics and self._balanced[1] == news:
+            return
         leaders = self._controller.leaders()
+        if all(leaders.get(partition.group) == partition.replicas[0].node for _, partition in image.partitions()):
+            self._balanced = image.topics, news
+            return
         planned = plan_transfers(
             image,
             leaders,
@@ -261,6 +269,8 @@ class MetadataGroup:
         self._replicas = replicas
         self._clock = clock
         self._is_silent = is_silent
+        self._settled: tuple[object, Membership | None] = None, None
+        """Nodes and configuration that were found to agree: while they stay, there is nothing to look at."""
 
     @property
     def membership(self) -> Membership:
@@ -269,6 +279,9 @@ class MetadataGroup:
 
     def follow(self, image: MetadataImage) -> None:
         """Take the next step towards what `image` asks for, if there is one and it can be taken now."""
+        if self._settled[0] is image.nodes and self._settled[1] is self.membership:
+            self.waits = ""
+            return
         try:
             found = membership.configuration(self._replicas, CONTROLLER_GROUP, self._clock.tick())
             if not found.is_settled:
@@ -277,6 +290,8 @@ class MetadataGroup:
             silent = frozenset(member for member in found.membership.learners if self._is_silent(member))
             plan = plan_voters(image, found.membership, found.caught_up, found.match_index, silent)
             self.waits = plan.waits
+            if plan.target is None and not plan.waits and found.membership.all == {n.id for n in image.nodes.values()}:
+                self._settled = image.nodes, self.membership
             if plan.target is not None:
                 self.waits = self.waits or "a change of the controller's group is being committed"
                 _log.info("controller's members change", voters=sorted(map(str, plan.target.voters)))
@@ -345,6 +360,8 @@ class Upgrade:
     def follow(self, now: Tick) -> None:
         """Measure the time. Must be called regularly, whether this node leads the controller or not."""
         self._now = now
+        if self._controller.image.cluster_version >= features.CLUSTER_VERSION and not self._next:
+            return
         rising = features.common(self._controller.image, self._controller.members())
         if rising != self._next:
             self._next, self._since = rising, now
@@ -361,7 +378,9 @@ class Upgrade:
 
     async def rise(self, timeout_ms: int) -> None:
         """Raise the version if its time has come. Works on the controller's leader only; raises as ``decide``."""
-        version = features.common(self._controller.image, self._controller.members())
+        image = self._controller.image
+        is_newest = image.cluster_version >= features.CLUSTER_VERSION
+        version = 0 if is_newest else features.common(image, self._controller.members())
         if version and self.hold() is None:
             await self.finish(version, timeout_ms)
 

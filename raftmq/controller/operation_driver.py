@@ -209,10 +209,10 @@ class Operations:
         while True:
             await asyncio.sleep(BUSY_INTERVAL_S if self._stepped else INTERVAL_S)
             self._stepped = False
-            if not self._host.leads(CONTROLLER_GROUP) or not self._controller.image.running():
+            while not self._host.leads(CONTROLLER_GROUP) or not self._controller.image.running():
                 self._waits.clear()
                 self._balancing.forget()
-                continue
+                await self._controller.change()
             try:
                 await self._round()
             except RaftmqError as error:
@@ -448,6 +448,10 @@ class Refilling:
             await asyncio.sleep(REFILL_INTERVAL_S)
             if not self._host.leads(CONTROLLER_GROUP):
                 self._looked_at = None
+                await self._controller.change()
+                continue
+            if self._controller.image is self._looked_at and not self._short:
+                await self._controller.change()
                 continue
             try:
                 await self._round()

@@ -303,7 +303,7 @@ class Coordinator:
                 del self._tending[at]
                 task.result()
         for at in led:
-            if at not in self._tending and (due := self._due(at, now)):
+            if at not in self._tending and self.machine(at).groups and (due := self._due(at, now)):
                 self._tending[at] = asyncio.create_task(self._tend(at, due), name=f"tend-groups-{at}")
 
     def _due(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
@@ -328,7 +328,7 @@ class Coordinator:
                 raise answer
 
     def _led(self) -> list[GroupId]:
-        led = self._host.replicas.led.items()
+        led = self._host.replicas.coordinated.items()
         return sorted(at for at, group in led if isinstance(group.machine, GroupsMachine) and group.can_serve())
 
     def _session(self, at: GroupId) -> Sessions:

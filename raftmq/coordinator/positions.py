@@ -78,6 +78,7 @@ class GroupPositions:
         self._clock = clock
         self._consumed = host.replicas.maintenance.consumed_positions
         self._answers: dict[GroupId, _Answer] = {}
+        self._wanted_of: tuple[MetadataImage | None, dict[TopicPartition, GroupId]] = None, {}
         self._consumed.update({}, clock.tick(), {})  # from here on there may be groups that this node has not heard of
 
     async def run(self) -> None:
@@ -93,7 +94,9 @@ class GroupPositions:
         if not self._metadata.is_current():
             return  # what this node takes for all coordinators, and all topics, may be those of the past
         image, as_of = self._metadata.image, self._clock.tick()
-        wanted = self._wanted(image)
+        if self._wanted_of[0] is not image:
+            self._wanted_of = image, self._wanted(image)
+        wanted = self._wanted_of[1]
         starts = self._consumed.announce(wanted.values(), as_of)
         groups = image.topics.get(GROUPS_TOPIC)
         if wanted and groups is not None:

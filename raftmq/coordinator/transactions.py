@@ -238,7 +238,7 @@ class TransactionCoordinator:
     def open_ms(self) -> list[int]:
         """For how long each transaction is open whose Raft group this node leads."""
         found: list[int] = []
-        for at, group in self._host.replicas.led.items():
+        for at, group in self._host.replicas.coordinated.items():
             machine = group.machine
             if isinstance(machine, TransactionsMachine) and machine.unsettled:
                 unsettled, log_tick = map(machine.transactions.__getitem__, machine.unsettled), self.log_tick(at)
@@ -265,7 +265,7 @@ class TransactionCoordinator:
             if task.done():
                 del self._tending[at]
                 task.result()
-        for at, group in sorted(self._host.replicas.led.items()):
+        for at, group in sorted(self._host.replicas.coordinated.items()):
             machine = group.machine
             if not isinstance(machine, TransactionsMachine) or not group.can_serve() or at in self._tending:
                 continue

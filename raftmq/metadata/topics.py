@@ -5,7 +5,7 @@ that names the wrong field. No events mean that nothing needs to change.
 
 A decision itself changes nothing. The caller proposes the events as one log entry; when it is committed, every node
 replays it and so changes its image. A decision must see the effects of all earlier decisions. So the caller makes one
-decision at a time, and only after it has applied its whole log.
+decision after the other, and only after it has applied its whole log.
 """
 
 from __future__ import annotations

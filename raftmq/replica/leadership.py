@@ -159,6 +159,10 @@ class LeaderTable:
         self._untold: dict[GroupId, LeaderNotice] = {}
         self.led: dict[GroupId, Replica] = {}
         """Groups with a leadership here."""
+        self.coordinated: dict[GroupId, Replica] = {}
+        """Those of them that are no partitions of users: of the controller, of consumer groups, of transactions."""
+        self.news = 0
+        """Counts the notices that were taken."""
         self._vouched: dict[GroupId, frozenset[ReplicaId]] = {}
         """Members whose nodes learn from the heartbeats that this node leads the group."""
 
@@ -181,6 +185,8 @@ class LeaderTable:
             machine = group.machine if isinstance(group.machine, PartitionMachine) else None
             group.leadership = PartitionLeader(group, machine, self._heartbeats, self._clock.tick(), self._lag_max)
             self.led[group.id] = group
+            if machine is None:
+                self.coordinated[group.id] = group
             self._events.leadership_began(group)
         leader = group.node.leader
         if leader is not None and not leads:
@@ -194,6 +200,7 @@ class LeaderTable:
             group.leadership.lost()
             group.leadership = None
             del self.led[group.id]
+            self.coordinated.pop(group.id, None)
             self._vouched.pop(group.id, None)
             self._events.leadership_ended(group)
         self._barriers.lost(group.id)
@@ -240,6 +247,7 @@ class LeaderTable:
         if known is not None and (known.term > notice.term or (known.term == notice.term and not notice.in_sync)):
             return
         self.known[notice.group] = notice
+        self.news += 1
         self._events.leader_known(notice)
 
     @property

@@ -269,7 +269,7 @@ class LogMaintenance:
         self._next_trim = Tick(now + self._trim_interval)
         return [
             group_id
-            for group_id, group in sorted(self._hosted.items())
+            for group_id, group in sorted(item for item in self._hosted.items() if item[1].leadership is not None)
             if self._propose(group, self._retention.get(group_id), now, wall_ms) or self._compact(group, now, wall_ms)
         ]
 

@@ -128,6 +128,8 @@ class ReplicaManager:
         self.patience = Patience(settings.raft, self.heartbeats)
         self._deadlines = ReplicaTimers(self._hosted, self.heartbeats, clock, self._touch, settings.raft, self.patience)
         self._watched: set[GroupId] = set()
+        self._written_to: set[GroupId] = set()
+        """Groups that have had a round since ``unwritten`` found all their entries on the disk."""
         self._early = EarlyMessages()
         self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.patience.with_leader(None))
         self.maintenance = LogMaintenance(self._hosted, self.heartbeats, clock.tick(), settings)
@@ -170,6 +172,23 @@ class ReplicaManager:
         """What this node leads, in no order: for upkeep, which need not look at what it only follows."""
         return self._leading.led
 
+    @property
+    def coordinated(self) -> Mapping[GroupId, Replica]:
+        """What this node leads beside the partitions of users, of which there may be thousands."""
+        return self._leading.coordinated
+
+    @property
+    def leader_news(self) -> int:
+        """Another number whenever another leader, or in-sync set, of any group is known."""
+        return self._leading.news
+
+    def unwritten(self) -> list[Replica]:
+        """The replicas that are led here, and have entries that this node's disk has not."""
+        led = (group for group_id in sorted(self._written_to) if (group := self._leading.led.get(group_id)))
+        behind = [group for group in led if group.node.persisted_index != group.node.last_index]
+        self._written_to = {group.id for group in behind}
+        return behind
+
     def leadership(self, group_id: GroupId) -> PartitionLeader | None:
         """Of a group that this node leads."""
         return group.leadership if (group := self._hosted.get(group_id)) else None
@@ -210,7 +229,7 @@ class ReplicaManager:
         self._leading.end(group)
         group.halt("the replica was removed from this node")
         self.elections.forget(group_id)
-        for known in (self._dirty, self._watched):
+        for known in (self._dirty, self._watched, self._written_to):
             known.discard(group_id)
         self.maintenance.dropped(group_id)
         self._deadlines.forget(group_id)
@@ -274,6 +293,7 @@ class ReplicaManager:
             group = self._hosted.get(group_id)
             if group is not None:
                 group.advance(now, wall_ms, outbox)
+                self._written_to.add(group_id)
                 self.maintenance.tails.used(group)
                 self._deadlines.reschedule(group)
                 if group.is_damaged and (row := self.rebuilder.look(group)) is not None:

@@ -9,6 +9,7 @@ import pytest
 from raftmq.controller.control_loop import ControlLoop
 from raftmq.errors import NoLeader
 from raftmq.ids import LogIndex, NodeId, Term, Tick
+from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.placement import SESSION_MIN_MS
 from raftmq.raft.messages import Heartbeat
 from raftmq.raft.types import EntryKind
@@ -128,6 +129,18 @@ def test_upkeep_bears_with_a_leadership_that_is_just_over(cluster: Nodes) -> Non
     assert orders in assembly.replicas.led
     assert not group.is_leader
     assembly._caretaker._leave_bad_disks()
+
+
+def test_upkeep_looks_at_no_partition_while_nothing_happens(cluster: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster.create_topic("orders", partitions=6)
+    cluster.pass_time(5)
+    looked_at: list[str] = []
+    for owner, name in ((MetadataImage, "partitions"), (MetadataImage, "running"), (ControlLoop, "_lags")):
+        real = getattr(owner, name)
+        monkeypatch.setattr(owner, name, lambda *call, name=name, real=real: looked_at.append(name) or real(*call))  # type: ignore[func-returns-value]
+    monkeypatch.setattr(cluster, "turned", lambda *_: None)  # the simulator's own checks do
+    cluster.pass_time(10)
+    assert looked_at == []
 
 
 def test_a_controller_without_a_quorum_fences_nobody(cluster: Nodes) -> None:

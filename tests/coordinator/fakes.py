@@ -84,7 +84,7 @@ class GroupsHost:
         self._leads = leads
 
     @property
-    def led(self) -> Mapping[GroupId, Replica]:
+    def coordinated(self) -> Mapping[GroupId, Replica]:
         return cast("Mapping[GroupId, Replica]", self.held)
 
     def group(self, group_id: GroupId) -> Replica | None:

@@ -18,6 +18,7 @@ from raftmq.errors import RaftmqError
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId, Offset, QueueId, Term
 from raftmq.metadata.image import MetadataImage
+from raftmq.metadata.maps import differences
 from raftmq.metadata.queue_groups import QueueGroupRecord
 from raftmq.partition.machine import PartitionMachine
 from raftmq.partition.queues.commands import Drop, Hold, Overflowed
@@ -97,12 +98,9 @@ class QueueMaintenance:
 
     def follow(self, before: MetadataImage, image: MetadataImage) -> None:
         """The metadata has changed: new and altered groups do not wait for the next run."""
-        if image.queue_groups is before.queue_groups:
-            return
-        former = before.queue_groups.get
-        changed = {group.topic_id for number, group in image.queue_groups.items() if former(number) is not group}
-        for topic in image.topics.values() if changed else ():
-            for partition in topic.partitions if topic.topic_id in changed else ():
+        changed = {group.topic_id for _, group in differences(before.queue_groups, image.queue_groups) if group}
+        for topic in map(image.topic_by_id, sorted(changed)):
+            for partition in () if topic is None else topic.partitions:
                 self._look_at(partition.group)
 
     def leadership_began(self, replica: Replica) -> None:
