@@ -7,6 +7,7 @@ the right exit code.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Iterable
@@ -106,7 +107,11 @@ def main() -> None:
     """Entry point of the ``raftmq`` script and of ``python -m raftmq``. Does not return."""
     try:
         _open_what_is_closed()
-        _asked_for(sys.argv[1] if len(sys.argv) > 1 else "")(prog_name="raftmq")
+        # Imports make no garbage, and the collector would look at all that they have made, again and again.
+        gc.set_threshold(100_000, 20, 20)
+        command = _asked_for(sys.argv[1] if len(sys.argv) > 1 else "")
+        gc.freeze()
+        command(prog_name="raftmq")
     except SystemExit as end:
         if end.code == 2 and COMPLETING not in os.environ:  # exits.ExitCode.USAGE
             from raftmq.cli.elsewhere import said_here

@@ -21,14 +21,16 @@ import typer
 import uvloop
 
 import raftmq
+import raftmq.config
 from raftmq.cli import exits, output
 from raftmq.cli.exits import CommandError, ExitCode, explain_unknown_name
-from raftmq.config import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, Address, ClusterConfig, ConfigError, load
+from raftmq.config import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, Address, ConfigError
 from raftmq.errors import DeadlineExceeded, QueueFull, RaftmqError, Unavailable
 from raftmq.tls.diagnosis import speaks_tls
 
 if TYPE_CHECKING:
     from raftmq.client import Client
+    from raftmq.config import ClusterConfig
 
 DEFAULT_CONFIG = Path("cluster.yml")
 CLIENT_ID_VARIABLE = "RAFTMQ_CLIENT_ID"
@@ -140,7 +142,7 @@ class Target:
 
     def _cluster(self) -> ClusterConfig:
         try:
-            return load(self.config)
+            return raftmq.config.load(self.config)
         except ConfigError as error:
             if not isinstance(error.__cause__, FileNotFoundError):
                 raise

@@ -3,22 +3,34 @@
 config = load("cluster.yml")
 node = config.node(1)
 node.client_bind, node.dial(NodeId(2)), config.timeouts.election_timeout_ms
+
+The models are loaded when they are first used: a command that is given addresses needs none.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from raftmq.config.address import Address, is_wildcard
-from raftmq.config.models import (
-    BOOTSTRAP_VARIABLE,
-    CONFIG_VARIABLE,
-    CONTROLLER_VOTERS_MAX,
-    ClusterConfig,
-    ConfigError,
-    Defaults,
-    Limits,
-    NodeConfig,
-    NodeEntry,
-    Timeouts,
-)
-from raftmq.config.reading import dump, load, parse
+from raftmq.config.source import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, ConfigError
+
+if TYPE_CHECKING:
+    from raftmq.config.models import (
+        CONTROLLER_VOTERS_MAX,
+        ClusterConfig,
+        Defaults,
+        Limits,
+        NodeConfig,
+        NodeEntry,
+        Timeouts,
+    )
+    from raftmq.config.reading import dump, load, parse
+else:
+
+    def __getattr__(name: str) -> object:
+        if name in __all__:
+            return getattr(import_module(f"{__name__}.{'reading' if name.islower() else 'models'}"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 __all__ = [
     "BOOTSTRAP_VARIABLE",

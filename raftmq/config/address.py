@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from typing import Annotated, Self
-
-from pydantic import BeforeValidator, Field, PlainSerializer
+from typing import Self
 
 from raftmq.frozen import frozen
 
@@ -55,16 +53,6 @@ def ip_of(host: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address | None:
         return None
 
 
-def _parse_address(value: object) -> object:
-    return Address.parse(value) if isinstance(value, str) else value
-
-
-def _check_host(host: str) -> str:
-    if not host or any(not "!" <= c <= "~" or c in "/[]" for c in host):
-        raise ValueError(f"'{host}' is not a host name or IP address")
-    return host
-
-
 def is_wildcard(host: str) -> bool:
     """Whether the host stands for all addresses of a machine. A node can listen on such a host, but nothing can connect
     to it."""
@@ -75,8 +63,3 @@ def is_wildcard(host: str) -> bool:
 def is_loopback(host: str) -> bool:
     address = ip_of(host)
     return host == "localhost" if address is None else address.is_loopback
-
-
-Host = Annotated[str, BeforeValidator(lambda value: _check_host(value) if isinstance(value, str) else value)]
-Port = Annotated[int, Field(ge=1, le=65535)]
-AddressText = Annotated[Address, BeforeValidator(_parse_address), PlainSerializer(str)]

@@ -29,15 +29,14 @@ from pydantic import (
 )
 
 from raftmq.access.callers import user_name_problem
-from raftmq.config.address import Address, AddressText, Host, Port, is_loopback, is_wildcard
+from raftmq.config.address import Address, is_loopback, is_wildcard
+from raftmq.config.fields import AddressText, Host, Port
+from raftmq.config.source import ConfigError
 from raftmq.frozen import frozen
 from raftmq.ids import NodeId
 from raftmq.raft.membership import majority
 from raftmq.tls import NodeFiles
 from raftmq.tls import Tls as ClientFiles
-
-CONFIG_VARIABLE = "RAFTMQ_CONFIG"
-BOOTSTRAP_VARIABLE = "RAFTMQ_BOOTSTRAP"
 
 CONTROLLER_VOTERS_MAX = 5
 """The first nodes of the file, up to this number, vote in the controller's group; the others are learners. More voters
@@ -52,15 +51,6 @@ MESSAGE_OVERHEAD_BYTES = 64 * KIB
 """Space that a request may need in addition to its batch: for names, header and framing."""
 MESSAGE_BYTES_MAX = 64 * MIB
 """The highest allowed ``limits.max_message_bytes``."""
-
-
-class ConfigError(Exception):
-    """The file cannot be used. ``problems`` has a line for each cause, which begins with the key's path in the file."""
-
-    def __init__(self, source: str, problems: Sequence[str]) -> None:
-        self.source = source
-        self.problems = tuple(problems)
-        super().__init__("\n  ".join([f"{source} cannot be used:", *self.problems]))
 
 
 def _check_name(name: str) -> str:

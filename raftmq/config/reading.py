@@ -13,7 +13,8 @@ from pydantic import BaseModel, ValidationError
 from pydantic_core import ErrorDetails
 
 from raftmq.config import models
-from raftmq.config.models import ClusterConfig, ConfigError
+from raftmq.config.models import ClusterConfig
+from raftmq.config.source import ConfigError
 
 
 def load(path: Path | str) -> ClusterConfig:

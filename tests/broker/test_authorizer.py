@@ -27,7 +27,9 @@ from raftmq.broker.methods import full_name, services
 from raftmq.broker.monitoring.activity import Activity
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated, UnknownTopic
 from raftmq.metadata.access import RulesSet
+from raftmq.metadata.events import ClusterVersionRaised
 from raftmq.metadata.exchanges import ExchangeDeclared, ExchangeKind
+from raftmq.metadata.features import AMQP
 from raftmq.metadata.queue_groups import QueueGroupSet
 from raftmq.metadata.users import UserSet
 from raftmq.records.batch import make_batch
@@ -129,6 +131,28 @@ async def test_who_may_see_a_topic_is_told_what_is_missing(guarded: Node) -> Non
     assert error.message == "billing may not create topic 'x'"
     error = await refused(guarded, "Admin.ListQuotas", admin_pb2.ListQuotasRequest(), BILLING)
     assert error.message == "billing may not describe the cluster"
+
+
+async def test_each_of_several_topics_takes_the_rights_for_what_it_comes_with(guarded: Node) -> None:
+    guarded.cluster.image = guarded.cluster.image.replay(ClusterVersionRaised(AMQP))
+    create, alter = int(Operation.CREATE), int(Operation.ALTER)
+    allow(guarded, Rule("billing", TOPIC, "b*", create), Rule("billing", TOPIC, "bq*", READ))
+    allow(guarded, Rule("billing", GROUP, "work", alter))
+    letters = {"name": "work", "settings": {"dead_letter_topic": "by"}}
+    wanted: list[tuple[dict[str, Any], str]] = [
+        ({"name": "b1"}, ""),
+        ({"name": "bq1", "queue_groups": [{"name": "work"}]}, ""),
+        ({"name": "other"}, "create topic 'other'"),
+        ({"name": "b2", "unused": {"seconds": 1}}, "delete topic 'b2': it would be deleted when unused"),
+        ({"name": "b3", "queue_groups": [{"name": "work"}]}, "read topic 'b3'"),
+        ({"name": "bq2", "queue_groups": [{"name": "theirs"}]}, "alter group 'theirs'"),
+        ({"name": "bq3", "queue_groups": [letters]}, "write topic 'by'"),
+    ]
+    request = admin_pb2.CreateTopicsRequest(topics=[admin_pb2.CreateTopicRequest(**topic) for topic, _ in wanted])
+    answer = admin_pb2.CreateTopicsResponse.FromString(await called(guarded, "Admin.CreateTopics", request, BILLING))
+    told = [result.error.message.removeprefix("billing may not ") for result in answer.results]
+    assert told == [refusal for _, refusal in wanted]
+    assert [spec.name for spec, *_ in guarded.cluster.created] == ["b1", "bq1"]
 
 
 async def test_nobody_has_to_sign_in_first(guarded: Node) -> None:

@@ -64,6 +64,8 @@ def is_allowed(authorizer: Authorizer, method: str, request: Any) -> bool:
     [
         ("kept", "retention=1s", False),
         ("kept", "retention_bytes=1", False),
+        ("kept", "unused=7d", False),
+        ("kept", "unused=0 amqp_settings=x", True),
         ("kept", "max_batch_bytes=2000 message_id_window=1h", True),
         ("kept", "max_depth_records=10 overflow=reject", True),
         ("kept", "max_depth_records=10 overflow=drop_oldest", False),

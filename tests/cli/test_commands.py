@@ -52,6 +52,12 @@ async def test_a_topic_is_created_listed_described_and_deleted(client_command: C
     assert (await client_command("topic", "list", "--json")).document == []
 
 
+async def test_several_topics_are_created_at_once(client_command: Command, cluster: FakeCluster) -> None:
+    created = await client_command("topic", "create", "mails,texts", "--queue", "work", "unused=1h", "--json")
+    assert [topic["name"] for topic in created.document] == ["mails", "texts"]
+    assert cluster.count("CreateTopics") == 1
+
+
 async def test_a_topic_keeps_the_newest_of_each_key(client_command: Command) -> None:
     created = await client_command("topic", "create", "prices", "--compact")
     kept = "the newest record of each key kept for ever, cleanup_policy=compact\n"

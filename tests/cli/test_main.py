@@ -35,6 +35,12 @@ def test_the_overview_has_all_verbs_and_imports_none() -> None:
     assert [verb for verb in shown if verb in VERBS] == [*VERBS]
 
 
+@pytest.mark.parametrize("verb", ["topic", "produce", "consume", "queue", "group"])
+def test_a_command_that_is_given_addresses_loads_no_models_of_the_configuration(verb: str) -> None:
+    script = f"import sys; from raftmq.cli.main import build; build([{verb!r}]); print('pydantic' in sys.modules)"
+    assert subprocess.check_output([sys.executable, "-c", script], text=True) == "False\n"
+
+
 def test_a_node_does_not_load_what_it_does_not_need() -> None:
     script = (
         "import sys, raftmq.server; sys.argv = ['raftmq', 'serve', '--help']\n"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from raftmq import status
 from raftmq.errors import AlreadyExists, UnknownTopic
 from raftmq.v1 import admin_pb2, admin_pb2_grpc
 from tests.client.fake_service import FakeService, served
@@ -15,6 +16,17 @@ class FakeAdmin(FakeService, admin_pb2_grpc.AdminServicer):
         self._cluster.create(request.name, request.partitions or 1)
         self._cluster.policies[request.name] = request.cleanup_policy
         return admin_pb2.CreateTopicResponse(topic=self._cluster.topic_info(request.name))
+
+    @served
+    async def CreateTopics(self, request: admin_pb2.CreateTopicsRequest) -> admin_pb2.CreateTopicsResponse:
+        response = admin_pb2.CreateTopicsResponse()
+        for topic in request.topics:
+            if topic.name in self._cluster.topics:
+                response.results.add(error=status.to_message(AlreadyExists(f"topic {topic.name} exists", field="name")))
+            else:
+                self._cluster.create(topic.name, topic.partitions or 1)
+                response.results.add(topic=self._cluster.topic_info(topic.name))
+        return response
 
     @served
     async def AlterTopic(self, request: admin_pb2.AlterTopicRequest) -> admin_pb2.AlterTopicResponse:

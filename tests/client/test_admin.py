@@ -11,7 +11,7 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client import Client, NewRecord
+from raftmq.client import Client, NewRecord, NewTopic
 from raftmq.client.admin import Admin
 from raftmq.client.queue_admin import QueueChanges
 from raftmq.errors import Outcome
@@ -214,3 +214,12 @@ async def test_waiting_ends_before_an_operation_that_takes_longer(cluster: FakeC
     with pytest.raises(errors.DeadlineExceeded) as late:
         await client.cluster.wait(1, timeout_ms=0)
     assert late.value.outcome is Outcome.APPLIED
+
+
+async def test_all_topics_are_tried_and_the_first_error_is_raised(cluster: FakeCluster, client: Client) -> None:
+    cluster.create("there")
+    with pytest.raises(errors.AlreadyExists) as refused:
+        await client.admin.create_topics(["a", "there", NewTopic("b", partitions=2)])
+    assert refused.value.metadata["topic"] == "there"
+    found = await client.admin.create_topics(["b", "c", "a"], exist_ok=True)
+    assert [(topic.name, len(topic.partitions)) for topic in found] == [("b", 2), ("c", 1), ("a", 1)]

@@ -16,6 +16,7 @@ from raftmq.metadata.features import CLUSTER_VERSION, Hold, VersionStatus
 from raftmq.metadata.queue_groups import SetQueueGroup
 from raftmq.observe.observed import NodeParts
 from raftmq.rpc.interceptor import CallCounts
+from raftmq.v1 import admin_pb2, exchanges_pb2
 from tests.controller.nodes import Nodes, running
 
 OLD = 3
@@ -40,6 +41,21 @@ def declare(cluster: Nodes) -> None:
     leader = cluster.leader()
     wish = ExchangeDeclared("events", ExchangeKind.FANOUT)
     cluster.do(leader, cluster.at(leader).decide(lambda image: declare_exchange(image, wish), 10_000))
+
+
+def test_an_older_leader_is_not_sent_what_it_would_pass_over(old: set[int]) -> None:
+    old.update((1, 2))
+    with running() as cluster:
+        asked = cluster.assembly(cluster.others(cluster.leader())[0]).calls
+        for method, request in (
+            ("Admin/CreateTopic", admin_pb2.CreateTopicRequest(name="t", queue_groups=[{"name": "g"}])),
+            ("Admin/AlterTopic", admin_pb2.AlterTopicRequest(name="t", unused={"seconds": 1})),
+            ("Exchanges/DeclareExchange", exchanges_pb2.DeclareExchangeRequest(name="x", label="text")),
+            ("Exchanges/Bind", exchanges_pb2.BindRequest(exchange="x", binding={"label": "text"})),
+        ):
+            with pytest.raises(ClusterTooOld):
+                asked._responders(f"/raftmq.v1.{method}", request)
+        assert asked._responders("/raftmq.v1.Admin/CreateTopic", admin_pb2.CreateTopicRequest(name="t")) is not None
 
 
 def test_what_one_node_does_not_understand_is_refused_until_it_is_upgraded(old: set[int]) -> None:

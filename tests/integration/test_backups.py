@@ -55,11 +55,11 @@ async def fill(client: Client) -> None:
             if not verdicts:
                 break
     await client.groups.commit_offsets("billing", {(TOPIC, 0): 5})
-    await client.admin.create_topic("ledger", partitions=1)
+    await client.admin.create_topic("ledger", partitions=1, amqp_settings="kept", unused_ms=86_400_000)
     async with client.transaction("booking") as transaction:
         await transaction.send("ledger", b"booked")
-    await client.exchanges.declare("events", "fanout")
-    await client.exchanges.bind("events", topic=TOPIC)
+    await client.exchanges.declare("events", "fanout", label="one")
+    await client.exchanges.bind("events", topic=TOPIC, label="another")
     await client.admin.set_quota("reports", fetch_bytes_per_s=1_000_000)
 
 
@@ -87,7 +87,10 @@ async def look(client: Client, acknowledged: int) -> None:
         await transaction.send("ledger", b"booked later")
     async with client.consumer("ledger", start="earliest", until="high_watermark") as consumer:
         assert [record.value async for record in consumer] == [b"booked", b"booked later"]
-    assert [exchange.name for exchange in await client.exchanges.list()] == ["events"]
+    (exchange,) = await client.exchanges.list()
+    assert (exchange.name, exchange.label, exchange.bindings[0].label) == ("events", "one", "another")
+    ledger = await client.admin.describe_topic("ledger")
+    assert (ledger.amqp_settings, ledger.unused_ms) == ("kept", 86_400_000)
     assert [quota.client_id for quota in await client.admin.list_quotas()] == ["reports"]
     async with client.producer("live") as producer:
         assert (await producer.send(b"new")).offset == len(values)

@@ -9,6 +9,7 @@ import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.ids import NodeId
 from raftmq.v1 import admin_pb2, admin_pb2_grpc, exchanges_pb2, exchanges_pb2_grpc, queue_pb2
+from tests.integration.workload import until
 
 pytestmark = pytest.mark.integration
 
@@ -46,3 +47,21 @@ async def test_labels_are_kept_and_those_who_know_none_can_unbind(cluster: Local
         )
         assert traced.topics == ["bound"]
         assert (await client.exchanges.unbind("all", topic="bound")).bindings == ()
+
+
+async def test_python_makes_queues_that_end_when_unused_and_can_make_them_anew_at_once(cluster: LocalCluster) -> None:
+    groups = {"work": raftmq.QueueSettings(start="latest")}
+    async with raftmq.connect(cluster.bootstrap) as client:
+        await client.admin.create_topics(raftmq.NewTopic(name, 1, queue_groups=groups) for name in ("kept", "again"))
+        for value in (b"first", b"second", b"third"):
+            await client.admin.delete_topic("again")
+            await client.admin.create_topic("again", partitions=1, queue_groups=groups)
+            async with client.producer("again") as producer, client.queue("again", "work") as queue:
+                assert (await producer.send(value)).offset == 0
+                assert (await anext(aiter(queue))).value == value
+        await client.admin.alter_topic("again", unused_ms=1)
+
+        async def is_gone() -> bool:
+            return [topic.name for topic in await client.admin.list_topics()] == ["kept"]
+
+        await until(is_gone)
