@@ -162,9 +162,10 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
             return replace(image, exchanges=with_changes(exchanges, {name: record}), ways=ways)
         case ExchangeDeleted(name):
             known = present(exchanges.get(name), event)
-            image = _unbound(image, name, list(known.bindings))
-            ways = _without_way(image.ways, ("", known.alternate), (name, None))
-            return without_ways_to(replace(image, exchanges=without(image.exchanges, [name]), ways=ways), ("", name))
+            own: list[Way] = [(name, binding) for binding in known.bindings]
+            alternate_way: list[Way] = [(name, None)] if known.alternate else []
+            image = _without_ways(image, dict.fromkeys((*own, *alternate_way, *image.ways.get(("", name), ()))))
+            return replace(image, exchanges=without(image.exchanges, [name]))
         case BindingAdded(exchange, binding):
             known = present(exchanges.get(exchange), event)
             fits(binding not in known.bindings and bool(binding.topic) != bool(binding.exchange), event)
@@ -178,44 +179,46 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
             )
         case BindingRemoved(exchange, binding):
             fits(binding in present(exchanges.get(exchange), event).bindings, event)
-            return _unbound(image, exchange, [binding])
+            return _without_ways(image, [(exchange, binding)])
 
 
-def without_ways_to(image: MetadataImage, destination: Destination) -> MetadataImage:
-    """Return the image in which nothing leads to a topic or an exchange that was deleted."""
-    if destination not in image.ways:
-        return image
-    bound: dict[str, list[Binding]] = {}
-    orphans: dict[str, ExchangeRecord] = {}
-    for exchange, binding in image.ways[destination]:
+def without_ways_to(image: MetadataImage, topic: str) -> MetadataImage:
+    """Return the image in which nothing leads to a topic that was deleted."""
+    return _without_ways(image, image.ways[topic, ""]) if (topic, "") in image.ways else image
+
+
+def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
+    """Return the image without these bindings and alternates, each of which it has, and `gone` names once."""
+    by_exchange: dict[str, list[Binding]] = {}
+    by_destination: dict[Destination, list[Way]] = {}
+    orphans: set[str] = set()
+    for way in gone:
+        name, binding = way
+        unbound = by_exchange.setdefault(name, [])
         if binding is None:
-            orphans[exchange] = replace(image.exchanges[exchange], alternate="")
+            orphans.add(name)
         else:
-            bound.setdefault(exchange, []).append(binding)
-    image = replace(image, exchanges=with_changes(image.exchanges, orphans), ways=without(image.ways, [destination]))
-    for exchange, bindings in bound.items():
-        image = _unbound(image, exchange, bindings)
-    return image
-
-
-def _unbound(image: MetadataImage, exchange: str, bindings: Collection[Binding]) -> MetadataImage:
-    known, ways = image.exchanges[exchange], image.ways
-    for binding in bindings:
-        ways = _without_way(ways, (binding.topic, binding.exchange), (exchange, binding))
-    record = replace(known, bindings=Bindings(known.bindings).changed(removed=bindings))
-    exchanges = with_changes(image.exchanges, {exchange: record})
-    return replace(image, exchanges=exchanges, ways=ways, binding_count=image.binding_count - len(bindings))
+            unbound.append(binding)
+        destination = ("", image.exchanges[name].alternate) if binding is None else (binding.topic, binding.exchange)
+        by_destination.setdefault(destination, []).append(way)
+    records = {}
+    for name, unbound in by_exchange.items():
+        known = image.exchanges[name]
+        alternate, bindings = "" if name in orphans else known.alternate, Bindings(known.bindings).changed((), unbound)
+        records[name] = ExchangeRecord(name, known.kind, alternate, known.label, bindings)
+    unreached = [to for to, ways in by_destination.items() if len(ways) == len(image.ways[to])]
+    reached = {to: ways for to, ways in by_destination.items() if len(ways) < len(image.ways[to])}
+    left = {to: without(image.ways[to], ways) for to, ways in reached.items()}
+    return replace(
+        image,
+        exchanges=with_changes(image.exchanges, records),
+        ways=with_changes(without(image.ways, unreached), left),
+        binding_count=image.binding_count - sum(map(len, by_exchange.values())),
+    )
 
 
 def _with_way(ways: Ways, destination: Destination, way: Way) -> Ways:
     return with_changes(ways, {destination: with_changes(ways.get(destination, {}), {way: None})})
-
-
-def _without_way(ways: Ways, destination: Destination, way: Way) -> Ways:
-    if destination not in ways:
-        return ways
-    left = without(ways[destination], [way])
-    return with_changes(ways, {destination: left}) if left else without(ways, [destination])
 
 
 ROUTING_KEY_BYTES_MAX = 255

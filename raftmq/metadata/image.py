@@ -405,7 +405,7 @@ class MetadataImage:
             queue_groups=without(self.queue_groups, [queue.id for queue in self.queue_groups_of(topic_id)]),
             queue_groups_by_topic=without(self.queue_groups_by_topic, [topic_id]),
         )
-        return without_ways_to(image, (topic.name, ""))
+        return without_ways_to(image, topic.name)
 
     # -- operations --------------------------------------------------------------------------------------------------
 
