@@ -13,7 +13,7 @@ from typing import Any
 
 from raftmq.chaos import disks, faults, observer, proxies, readout, shim, topology, workloads
 from raftmq.chaos.arena import TOPIC, Capabilities, RunContext
-from raftmq.chaos.experiment import Experiment, KafkaClients, Occurrence, schedule
+from raftmq.chaos.experiment import AmqpClients, Experiment, KafkaClients, Occurrence, schedule
 from raftmq.chaos.faults.base import Fault, Layered, Shimmed
 from raftmq.chaos.frames import Frames
 from raftmq.chaos.live import View
@@ -150,8 +150,11 @@ async def _come_up(
     gives_up = asyncio.get_running_loop().time() + ANEW_SECONDS
     apart, proxied = workloads.process_names(experiment.workloads), not means.why_no_proxies
     kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)
+    amqp = any(isinstance(plan, AmqpClients) for plan in experiment.workloads)
     for left in range(ATTEMPTS, 0, -1):
-        built = topology.build(experiment.cluster, settings.folder, proxied=proxied, workers=apart, kafka=kafka)
+        built = topology.build(
+            experiment.cluster, settings.folder, proxied=proxied, workers=apart, kafka=kafka, amqp=amqp
+        )
         try:
             return await stack.enter_async_context(_arena(experiment, settings, built, means, view))
         except Exception as error:
@@ -243,7 +246,7 @@ class _Run:
         experiment, arena = self.experiment, self.arena
         await arena.admin.admin.create_topic(
             TOPIC, partitions=experiment.cluster.partitions, retention_bytes=experiment.cluster.retention_bytes,
-            timeout_ms=TOPIC_TIMEOUT_MS,
+            amqp_settings=workloads.amqp_settings(experiment.workloads, TOPIC), timeout_ms=TOPIC_TIMEOUT_MS,
         )  # fmt: skip
         self.recorder.begin()
         arena.observer.start()
@@ -252,6 +255,7 @@ class _Run:
         load = Load(
             bootstrap, TOPIC, experiment.cluster.partitions, self.recorder, worker_processes=arena.worker_processes,
             tls=arena.topology.tls, kafka_bootstrap=arena.topology.kafka_addresses,
+            amqp_addresses=arena.topology.amqp_addresses,
         )  # fmt: skip
         try:
             await self._under_load(load)

@@ -170,6 +170,21 @@ class KafkaClients(Model):
     session_timeout_ms: Annotated[int, Field(ge=1000)] = 6000
 
 
+class AmqpClients(Model):
+    """Programs that were written for RabbitMQ, with the library pika: publishers with confirms, and consumers that
+    acknowledge or put back. The load's topic is their queue, and has one partition."""
+
+    workload: Literal["amqp"]
+    publishers: Annotated[int, Field(ge=0, le=64)] = 3
+    rate: Annotated[int, Field(ge=1, le=100_000)] = 150
+    """Messages a second, of all publishers together."""
+    value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
+    consumers: Annotated[int, Field(ge=0, le=64)] = 3
+    prefetch: Annotated[int, Field(ge=1, le=65_535)] = 100
+    life_ms: Annotated[int, Field(ge=100)] = 20_000
+    """How long a program stays with a node, on the average."""
+
+
 class Transactions(Model):
     """Programs that send records over all partitions in transactions."""
 
@@ -206,6 +221,7 @@ WorkloadPlan = Annotated[
     | WorkQueue
     | ConsumerGroup
     | KafkaClients
+    | AmqpClients
     | Transactions
     | NewestOfEachKey,
     Field(discriminator="workload"),
@@ -274,6 +290,8 @@ class Experiment(Model):
         problems = [f"{key}[{i}]: there is no check '{name}'; there are {', '.join(properties.NAMES)}"
                     for key, names in (("checks", self.checks), ("also", self.also))
                     for i, name in enumerate(names) if name not in properties.NAMES]  # fmt: skip
+        if self.cluster.partitions != 1 and any(isinstance(plan, AmqpClients) for plan in self.workloads):
+            problems.append("cluster.partitions: has to be 1 for the workload amqp, whose queue the topic is")
         for i, plan in enumerate(self.faults):
             target = getattr(plan, "target", None)
             if isinstance(target, int) and target > self.cluster.nodes:

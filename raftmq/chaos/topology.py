@@ -47,23 +47,28 @@ class Topology:
         """Empty: Kafka's clients have no port here."""
         return ",".join(f"{HOST}:{node.kafka_port}" for node in self.config.nodes if node.kafka_port)
 
+    @property
+    def amqp_addresses(self) -> list[tuple[str, int]]:
+        return [(HOST, node.amqp_port) for node in self.config.nodes if node.amqp_port]
+
 
 def build(
-    plan: ClusterPlan, directory: Path, *, proxied: bool, workers: Sequence[str] = (), kafka: bool = False
-) -> Topology:
-    """Nodes 1 to n with free ports, their data in `directory`. `workers`: who gets links of its own. `kafka`: the nodes
-    have a port for Kafka's clients, which no proxy stands before."""
+    plan: ClusterPlan, directory: Path, *, proxied: bool, workers: Sequence[str] = (), kafka: bool = False,
+    amqp: bool = False,
+) -> Topology:  # fmt: skip
+    """Nodes 1 to n with free ports, their data in `directory`. `workers`: who gets links of its own. `kafka`, `amqp`:
+    the nodes have a port for Kafka's clients, or for RabbitMQ's, which no proxy stands before."""
     numbers = range(1, plan.nodes + 1)
     links: list[tuple[int | str, int]] = []
     if proxied:
         links = [*permutations(numbers, 2), *product(["clients", *workers], numbers)]
-    ports = free_ports((4 if kafka else 3) * plan.nodes + len(links))
+    ports = free_ports((3 + kafka + amqp) * plan.nodes + len(links))
     own = {i: (ports.pop(), ports.pop(), ports.pop()) for i in numbers}
     # Nodes dial each other's peer port, all others the client port.
     routes = {link(source, i): (ports.pop(), own[i][1 if isinstance(source, int) else 0]) for source, i in links}
     nodes = tuple(
         entry(
-            i, directory, own[i], kafka_port=ports.pop() if kafka else None,
+            i, directory, own[i], kafka_port=ports.pop() if kafka else None, amqp_port=ports.pop() if amqp else None,
             advertised_client_port=routes[link("clients", i)][0] if proxied else None,
             peer_overrides={j: Address(HOST, routes[link(i, j)][0]) for j in numbers if j != i and proxied},
         )

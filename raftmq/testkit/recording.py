@@ -52,6 +52,8 @@ Queue groups::
 ``left``: how many microseconds the worker's lease of the message still lasts, by the worker's clock. A delivery token
 consists of the partition, the message's offset and the number of the lease; lease numbers rise within a partition.
 ``results``: values of records to be published atomically with the acknowledgement; each also has a ``send`` line.
+A ``queue`` line may say ``"expiry_fails": false``, and ``"by_value": true``: its workers are told no offsets, and write
+a message's value for its ``offset``. ``attempts_max`` 0 is no limit.
 
 A value is a number that is used only once in the whole run; -1 stands for a record that no workload wrote. ``ok`` means
 certainly done, ``fail`` certainly not done, ``info`` that the outcome is unknown. ``due``, for scheduled records: the
@@ -184,7 +186,7 @@ def load(path: Path) -> History:
             reader.take(event)
         except (ValueError, KeyError, TypeError) as error:
             raise _no_event(where, number, error) from error
-    return reader.history
+    return reader.ended()
 
 
 def _events(path: Path) -> Iterator[tuple[Path, int, Mapping[str, Any]]]:
@@ -208,7 +210,7 @@ def of(lines: Sequence[Mapping[str, Any]]) -> History:
     reader = Reader()
     for line in lines:
         reader.take(line)
-    return reader.history
+    return reader.ended()
 
 
 class Reader:
@@ -222,6 +224,7 @@ class Reader:
         self._topics: dict[int, TopicOperation] = {}
         self._faults: dict[int, int] = {}
         queues, groups = _QueueReader(self.history.queues), _GroupReader(self.history.groups)
+        self._queues = queues
         self._take = {
             "client": self._client, "send": self._send, "poll": self._poll, "latest": self._latest_bounds,
             "topic": self._topic, "observe": self._observe, "fault": self._fault, "final": self._final,
@@ -240,6 +243,11 @@ class Reader:
         take = self._take.get(event["f"])
         if take is not None:  # a later version may write kinds of lines that this version does not know
             take(event)
+
+    def ended(self) -> History:
+        """The history, once all events are taken."""
+        self._queues.place(self.history)
+        return self.history
 
     def _client(self, event: Mapping[str, Any]) -> None:
         client = self.history.clients.of(event["client"])
@@ -384,9 +392,26 @@ class _QueueReader:
     def __init__(self, queues: dict[str, Queue]) -> None:
         self._queues = queues
         self._settlements: dict[int, Settlement] = {}
+        self._by_value: list[Queue] = []
 
     def queue(self, event: Mapping[str, Any]) -> None:
-        self._queues[event["queue"]] = Queue(event["queue"], event["attempts_max"], event["ordered"])
+        queue = self._queues[event["queue"]] = Queue(
+            event["queue"], event["attempts_max"], event["ordered"], expiry_fails=event.get("expiry_fails", True)
+        )
+        if event.get("by_value"):
+            self._by_value.append(queue)
+
+    def place(self, history: History) -> None:
+        """Give messages that are known by their values the offsets of these in the last reading. One that is not there
+        gets an offset of its own below 0."""
+        logs = history.final.values() if self._by_value else ()
+        offsets = {value: offset for log in logs for offset, value, _ in log.rows()}
+        for queue in self._by_value:
+            queue.deliveries = [
+                one._replace(offset=offsets.get(one.offset, -2 - one.offset)) for one in queue.deliveries
+            ]
+            for settlement in queue.settlements:
+                settlement.offset = offsets.get(settlement.offset, -2 - settlement.offset)
 
     def deliver(self, event: Mapping[str, Any]) -> None:
         self._queues[event["queue"]].deliveries.append(

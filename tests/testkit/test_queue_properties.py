@@ -281,3 +281,20 @@ def test_q10_what_nobody_overtook_shows_nothing() -> None:
     record, in_time = scheduled(1, 10, t=1, until=2, offset=0, due=50), deliver(0, 2, t=60)
     for behind, examined in ((deliver(1, 1, t=40), 1), (deliver(1, 3, t=70), 0)):
         assert run("queue-schedule", record, queue(), in_time, behind).examined == examined
+
+
+def by_value(*more: Events) -> tuple[Events, ...]:
+    """Workers that are told no offsets get the record with value 10, which lies at offset 0, and acknowledge it."""
+    told = [queue(attempts_max=0)[0] | {"by_value": True, "expiry_fails": False}]
+    stored = send(1, 10, 11, t=1, until=2, offset=0), final(10, 11)
+    return told, *stored, deliver(10, 1, t=10, value=10), say(2, "ack", 10, 1, t=12, until=14), *more
+
+
+def test_messages_that_are_known_by_value_are_judged_as_others() -> None:
+    second = deliver(11, 1, t=20, value=11), deliver(11, 2, t=200, attempt=2, value=11)
+    good = by_value(*second, say(3, "ack", 11, 2, t=210, until=220), counts(done=2, acked=2))
+    assert [violations(name, *good) for name in QUEUE_CHECKS] == [0] * len(QUEUE_CHECKS)
+    [lost] = run("queue-no-vanish", *by_value(counts(done=2, acked=2))).violations
+    assert "offset 1: value 11" in lost
+    [again] = run("queue-no-redelivery", *by_value(deliver(10, 2, t=200, attempt=2, value=10))).violations
+    assert "offset 0: ack under lease 1" in again

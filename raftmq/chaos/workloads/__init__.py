@@ -7,6 +7,7 @@ from collections.abc import Coroutine, Sequence
 from typing import Any
 
 from raftmq.chaos.experiment import (
+    AmqpClients,
     AskLatest,
     Churn,
     Consume,
@@ -19,7 +20,7 @@ from raftmq.chaos.experiment import (
     WorkQueue,
     Zombie,
 )
-from raftmq.chaos.workloads import group, kafka, newest, records, transactions, work_queue
+from raftmq.chaos.workloads import amqp, group, kafka, newest, records, transactions, work_queue
 from raftmq.chaos.workloads.base import Load
 
 
@@ -47,6 +48,8 @@ def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
             work_queue.start(plan, load, number, seed)
         case KafkaClients():
             kafka.start(plan, load, number, seed)
+        case AmqpClients():
+            amqp.start(plan, load, number, seed)
         case Transactions():
             for i in range(plan.users):
                 rng = random.Random(f"{seed}/{number}/{i}")
@@ -56,8 +59,15 @@ def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
             load.start(f"newest-{number}", newest.Keys(plan, load, number, seed).run())
 
 
+def amqp_settings(plans: Sequence[WorkloadPlan], topic: str) -> str:
+    """Those of the load's topic. Empty: no workload speaks AMQP."""
+    return amqp.label(topic) if any(isinstance(plan, AmqpClients) for plan in plans) else ""
+
+
 def why_unavailable(plan: WorkloadPlan, *, tls: bool) -> str:
     """Why this workload cannot run here; empty: it can."""
+    if isinstance(plan, AmqpClients):
+        return amqp.why_unavailable(tls=tls)
     return kafka.why_unavailable(tls=tls) if isinstance(plan, KafkaClients) else ""
 
 

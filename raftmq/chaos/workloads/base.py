@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -39,6 +39,8 @@ class Load:
     """By which port a node is dialled that advertises another one."""
     kafka_bootstrap: str = ""
     """Where Kafka's clients reach the nodes; empty: nowhere."""
+    amqp_addresses: Sequence[tuple[str, int]] = ()
+    """Where RabbitMQ's clients do."""
     tls: Path | None = None
     """The clients' certificate; None: plain text."""
     worker_processes: WorkerProcesses | None = None

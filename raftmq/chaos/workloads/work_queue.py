@@ -36,10 +36,7 @@ STATES = ("ready", "leased", "delayed", "parked")
 
 
 def start(plan: WorkQueue, load: Load, number: int, seed: int) -> None:
-    group = _Group(plan, load, _group_name(number))
-    load.start_working(f"work-queue-{number}", group.run(number, seed))
-    load.is_drained.append(group.is_drained)
-    load.last_readings.append(group.read_out)
+    load.start_working(f"work-queue-{number}", _work(plan, WatchedQueue(load, _group_name(number)), number, seed))
 
 
 def worker(plan: WorkQueue, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
@@ -62,36 +59,45 @@ def _group_name(number: int) -> str:
     return f"workers-{number + 1}"
 
 
-@dataclass
-class _Group:
-    plan: WorkQueue
-    load: Load
-    name: str
-
-    async def run(self, number: int, seed: int) -> None:
-        plan, load = self.plan, self.load
-        load.recorder.write("queue", queue=self.name, attempts_max=plan.attempts_max, ordered=plan.ordered)
-        async with load.client() as client:
-            await self._make(client)
-        async with asyncio.TaskGroup() as workers:
-            for position, name in enumerate(names(plan, number)):
-                if plan.processes:
-                    workers.create_task(load.work_apart(name, plan, number, seed, position))
-                else:
-                    workers.create_task(worker(plan, load, number, seed, position))
-
-    async def _make(self, client: Client) -> None:
-        settings = QueueSettings(
-            ordered_by_key=self.plan.ordered, lease_ms=self.plan.lease_ms, attempts_max=self.plan.attempts_max,
-            backoff_first_ms=BACKOFF_FIRST_MS, backoff_max_ms=BACKOFF_MAX_MS,
-        )  # fmt: skip
-        while True:
-            try:
-                await client.queues.set_group(self.load.topic, self.name, settings)
-            except RaftmqError:
-                await asyncio.sleep(BACK_OFF_S)
+async def _work(plan: WorkQueue, queue: WatchedQueue, number: int, seed: int) -> None:
+    load = queue.load
+    settings = QueueSettings(
+        ordered_by_key=plan.ordered, lease_ms=plan.lease_ms, attempts_max=plan.attempts_max,
+        backoff_first_ms=BACKOFF_FIRST_MS, backoff_max_ms=BACKOFF_MAX_MS,
+    )  # fmt: skip
+    await queue.make(settings)
+    async with asyncio.TaskGroup() as workers:
+        for position, name in enumerate(names(plan, number)):
+            if plan.processes:
+                workers.create_task(load.work_apart(name, plan, number, seed, position))
             else:
-                return
+                workers.create_task(worker(plan, load, number, seed, position))
+
+
+class WatchedQueue:
+    """A queue group of the load's topic. The run waits until it is drained, and reads what is left of it."""
+
+    def __init__(self, load: Load, name: str) -> None:
+        self.load = load
+        self.name = name
+        load.is_drained.append(self.is_drained)
+        load.last_readings.append(self.read_out)
+
+    async def make(self, settings: QueueSettings, *, by_value: bool = False) -> None:
+        """`by_value`: its workers are told no offsets."""
+        load = self.load
+        load.recorder.write(
+            "queue", queue=self.name, attempts_max=settings.attempts_max, ordered=settings.ordered_by_key,
+            expiry_fails=settings.expiry_is_failure, by_value=by_value,
+        )  # fmt: skip
+        async with load.client() as client:
+            while True:
+                try:
+                    await client.queues.set_group(load.topic, self.name, settings)
+                except RaftmqError:
+                    await asyncio.sleep(BACK_OFF_S)
+                else:
+                    return
 
     async def is_drained(self, client: Client) -> bool:
         """Whether nothing is left but what is parked. Raises RaftmqError."""

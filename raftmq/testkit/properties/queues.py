@@ -150,7 +150,7 @@ def _deliveries(queue: Queue, deliveries: Sequence[Delivery], found: Findings) -
         unseen = max(0, delivery.attempt - 1 - position)
         if not least <= delivery.failures <= most + unseen:
             found.add(f"{where}, has {delivery.failures} failures; {least} to {most + unseen} are known")
-        if delivery.failures >= queue.attempts_max:
+        if 0 < queue.attempts_max <= delivery.failures:
             found.add(
                 f"{where}, after {delivery.failures} failures, was handed out; {queue.attempts_max} are the limit"
             )
@@ -188,7 +188,7 @@ def _parked(queue: Queue, found: Findings) -> None:
             if settlement.outcome != Outcome.OK or settlement.kind not in ("retry", "park"):
                 continue
             found.examined += 1
-            is_last = settlement.kind == "park" or delivery.failures + 1 >= limit
+            is_last = settlement.kind == "park" or 0 < limit <= delivery.failures + 1
             is_parked = delivery.message in queue.left and queue.left[delivery.message].state in ENDED
             if is_last and not is_parked:
                 found.add(
