@@ -11,6 +11,7 @@ import typer
 from rich.text import Text
 
 from raftmq.cli import output
+from raftmq.cli.amqp_queues import topic_of
 from raftmq.cli.exits import ExitCode
 from raftmq.cli.runtime import JsonOption, Target, client_command
 from raftmq.client.monitoring import Explanation, Monitoring, RecordTrace
@@ -75,7 +76,7 @@ async def explain_queue(
     as_json: JsonOption = False,
 ) -> None:
     """Explain why messages of a queue group wait."""
-    await _explain(target, as_json, lambda monitoring: monitoring.explain_queue(topic, group))
+    await _explain(target, as_json, lambda monitoring: monitoring.explain_queue(topic_of(topic, group), group))
 
 
 @app.command("node")

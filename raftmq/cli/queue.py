@@ -9,7 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
+from raftmq.amqp.declarations import GROUP, Declared, from_label
 from raftmq.cli import output
+from raftmq.cli.amqp_queues import declaration_field, declared_as, in_words, topic_of
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.positions import check_reached, now_of, start_of
 from raftmq.cli.queue_messages import PartitionOption, ack, extend, park, peek, pipe, processed, receive, release, retry
@@ -94,25 +96,37 @@ async def list_groups(
     name: Annotated[str, typer.Argument(metavar="TOPIC", help="Of this topic only.", show_default=False)] = "",
     as_json: JsonOption = False,
 ) -> None:
-    """List queue groups."""
+    """List queue groups; of those that RabbitMQ's clients have declared also the name and the arguments."""
     async with target.look_up() as client:
         groups = await client.queues.list_groups(name)
+        topics = await client.admin.list_topics() if any(found.group == GROUP for found in groups) else ()
+    labels = {(topic.name, GROUP): topic.amqp_settings for topic in topics}
+
+    def declared(found: QueueGroupDescription) -> Declared | None:
+        return from_label(labels.get((found.topic, found.group), ""))
 
     def row(found: QueueGroupDescription) -> tuple[object, ...]:
-        return found.topic, found.group, found.version, "yes" if found.settings.paused else "no"
+        cells = found.topic, found.group, found.version, "yes" if found.settings.paused else "no"
+        return (*cells, "" if (known := declared(found)) is None else in_words(known))[: len(columns)]
 
-    columns = ("topic", "group", "#version", "paused")
-    output.show_list(groups, columns, row, as_json=as_json, nothing="no queue groups")
+    columns = ["topic", "group", "#version", "paused", *["declared as"] * any(map(declared, groups))]
+    output.show_list(
+        groups, columns, row, as_json=as_json, nothing="no queue groups",
+        document=lambda found: asdict(found) | declaration_field(declared(found)),
+    )  # fmt: skip
 
 
 @app.command()
 @client_command
 async def describe(target: Target, name: TopicArgument, group: GroupArgument, as_json: JsonOption = False) -> None:
     """Show how many of a group's messages are in which state, by partition; and its circuit breaker, if it has one."""
+    name = topic_of(name, group)
     async with target.look_up() as client:
         described, counts = await client.queues.describe_group(name, group)
+        declared = await declared_as(client, name, group)
     if as_json:
-        output.show_json({**asdict(described), "partitions": [asdict(partition) for partition in counts]})
+        partitions = [asdict(partition) for partition in counts]
+        output.show_json({**asdict(described), **declaration_field(declared), "partitions": partitions})
         return
     columns = ["partition", "unseen", "ready", "waiting", "leased", "delayed", "parked", "done"]
     if any(partition.overflowed for partition in counts):
@@ -126,6 +140,8 @@ async def describe(target: Target, name: TopicArgument, group: GroupArgument, as
             row.append(_breaker(partition))
         rows[-1].append("")
     output.show(output.table(f"{name} for {group}", headings, rows))
+    if declared is not None:
+        output.say(f"declared as {in_words(declared)}")
 
 
 @app.command()

@@ -18,6 +18,7 @@ from typing import Annotated, Literal
 import typer
 
 from raftmq.cli import output
+from raftmq.cli.amqp_queues import envelope_field, envelope_in, topic_of
 from raftmq.cli.consume import bytes_field, json_line
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.runtime import LOOK_UP_S, GroupArgument, JsonOption, Target, TopicArgument, Waits, client_command
@@ -233,7 +234,9 @@ def _line(message: QueueMessage, as_json: bool, *, with_token: bool) -> bytes:
     if not as_json:
         return "".join(f"{text} " for text in token.values()).encode() + (message.value or b"") + b"\n"
     counts = {"attempt": message.attempt, "failures": message.failures}
-    return json_line(message, append_time_ms=message.append_time_ms, **counts, **token)
+    return json_line(
+        message, append_time_ms=message.append_time_ms, **counts, **token, **envelope_field(message.headers)
+    )
 
 
 PEEKED_AT_ONCE = 1_000
@@ -251,6 +254,7 @@ async def peek(
     as_json: JsonOption = False,
 ) -> None:
     """Look at messages in one state, the dead letters unless said otherwise. Changes nothing."""
+    name = topic_of(name, group)
     found: list[PeekedMessage] = []
     more: list[str] = []
     async with target.client() as client:
@@ -262,7 +266,10 @@ async def peek(
             more += [] if next_offset is None else [f"--partition {number} --offset {next_offset}"]
     if more:
         output.notice(f"there are more: {', '.join(more)}")
-    columns = _COLUMNS + _COLUMNS_OF[state]
+    columns = [*_COLUMNS, *_COLUMNS_OF[state]]
+    if any(envelope_in(item.headers) for item in found):
+        at = columns.index("key")
+        columns[at : at + 1] = ["key"] * any(item.key is not None for item in found) + ["exchange", "routing key"]
     output.show_list(
         found, columns, lambda item: [_cell(item, column) for column in columns],
         as_json=as_json, nothing=f"no messages are {state}", document=_peeked_document,
@@ -286,6 +293,7 @@ def _peeked_document(one: PeekedMessage) -> dict[str, object]:
     document = asdict(one)
     headers = [{"name": name, **bytes_field("value", value)} for name, value in one.headers]
     del document["key"], document["value"]
+    document |= envelope_field(one.headers)
     return {**document, **bytes_field("key", one.key), **bytes_field("value", one.value), "headers": headers}
 
 
@@ -305,6 +313,9 @@ def _cell(one: PeekedMessage, column: str) -> object:
             data: bytes | None = getattr(one, field)
             text = "" if data is None else data[: 4 * TEXT_SHOWN + 4].decode(errors="replace")
             return text if len(text) <= TEXT_SHOWN else f"{text[: TEXT_SHOWN - 3]}..."
+        case "exchange" | "routing key" as field:
+            envelope = envelope_in(one.headers)
+            return "" if envelope is None else envelope.exchange if field == "exchange" else envelope.key
         case "waits":
             return "behind its key" if one.waiting else ""
         case "since":

@@ -1,0 +1,77 @@
+"""How commands show queues that RabbitMQ's clients have declared, and the messages that they have published."""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Any
+
+from raftmq.amqp.declarations import GROUP, Declared, from_label, own_name, printable
+from raftmq.amqp.envelopes import Envelope
+from raftmq.amqp.records import ENVELOPE
+from raftmq.amqp.refusals import Refusal
+from raftmq.client import Client
+
+_NUMBERS = ("delivery_mode", "priority", "timestamp")
+
+
+def topic_of(name: str, group: str) -> str:
+    """A queue of AMQP may be named as it was declared, too."""
+    return own_name(name) if group == GROUP else name
+
+
+async def declared_as(client: Client, topic: str, group: str) -> Declared | None:
+    """None: it is no queue of AMQP. Raises RaftmqError."""
+    return from_label((await client.admin.describe_topic(topic)).amqp_settings) if group == GROUP else None
+
+
+def in_words(declared: Declared) -> str:
+    arguments = ", ".join(f"{name}={value!r}" for name, value in declared.arguments.items())
+    return f"{declared.name!r}{f' with {arguments}' if arguments else ''}"
+
+
+def declaration_field(declared: Declared | None) -> dict[str, object]:
+    """For a JSON document."""
+    return {} if declared is None else {"amqp": {"name": declared.name, "arguments": declared.arguments}}
+
+
+def envelope_in(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
+    """None: the record has come by another protocol."""
+    if not headers or headers[0][0] != ENVELOPE:
+        return None
+    try:
+        envelope = Envelope.parse(b"".join(value for name, value in headers if name == ENVELOPE))
+        envelope.check()
+    except Refusal:
+        return None
+    return envelope
+
+
+def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
+    """For a JSON document: what the binary header says."""
+    if (envelope := envelope_in(headers)) is None:
+        return {}
+    properties: dict[str, object] = {
+        name: int.from_bytes(value, "big") if name in _NUMBERS else value.decode(errors="replace")
+        for name, value in envelope.properties.items()
+        if name != "headers"
+    }
+    route = {"exchange": envelope.exchange, "routing_key": envelope.key}
+    return {"amqp": {**route, "properties": properties, "headers": _plain(envelope.headers)}}
+
+
+def _plain(value: Any) -> object:
+    match value:
+        case dict():
+            return {printable(name): _plain(item) for name, item in value.items()}
+        case list():
+            return [_plain(item) for item in value]
+        case bytes():
+            return {"base64": base64.b64encode(value).decode()}
+        case Decimal():
+            return str(value)
+        case float() if not math.isfinite(value):
+            return str(value)
+    return value
