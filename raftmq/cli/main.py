@@ -41,6 +41,7 @@ VERBS = {
     "backup": "Back up a running cluster: topics, records, offsets of consumers, queues, exchanges, quotas.",
     "restore": "Make the data directories of a new cluster out of a backup. No node needs to run, and none is asked.",
     "verify": "Check the data directory of a node that does not run, or a backup: reads everything, changes nothing.",
+    "rabbitmq": "From RabbitMQ: import its definitions, move the messages of a queue.",
     "completion": "Print what makes a shell complete commands and options.",
     "demo": "Show that no acknowledged record is lost: produce real data, kill a node half way, read everything back, "
     "check.",
@@ -50,7 +51,10 @@ VERBS = {
 }
 """Each with the beginning of its own help, for whoever asks for all of them: to import them takes seconds."""
 
-_MODULES = {"up": "nodes", "down": "nodes", "request": "publish", "demo": "demo.command", "bench": "bench.command"}
+_MODULES = {
+    "up": "nodes", "down": "nodes", "request": "publish", "demo": "demo.command", "bench": "bench.command",
+    "rabbitmq": "rabbitmq.command",
+}  # fmt: skip
 """Of ``raftmq.cli``, by verb, where their name is not the verb's."""
 
 COMPLETING = "_RAFTMQ_COMPLETE"

@@ -1,0 +1,271 @@
+"""``raftmq rabbitmq`` against real nodes. The broker that messages are moved from is their own AMQP port."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import sys
+from dataclasses import replace
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pamqp.commands import Basic, Exchange
+
+import raftmq
+from raftmq import config
+from raftmq.cli.supervisor import LocalCluster
+from tests.amqp.client import Client, connected, until
+from tests.cli.conftest import Command, against, closed_address, forking, raftmq_command
+from tests.integration import clusters
+from tests.rabbitmq.exports import SHOP, policy
+
+__all__ = ["closed_address", "forking", "raftmq_command"]
+pytestmark = pytest.mark.integration
+
+OK, USAGE, UNAVAILABLE, REFUSED, INTERRUPTED = 0, 2, 3, 4, 130
+PROPERTIES = {
+    "content_type": "text/plain", "delivery_mode": 2, "priority": 3, "correlation_id": "c", "expiration": "86400000",
+    "timestamp": datetime(2026, 1, 31, tzinfo=UTC),
+    "headers": {"small": 1, "price": Decimal("1.50"), "nested": {"list": [1, "a"]}, "raw": bytearray(b"\xff")},
+}  # fmt: skip
+
+
+@pytest.fixture
+def command(cluster: LocalCluster, raftmq_command: Command) -> Command:
+    return against(cluster.bootstrap, raftmq_command)
+
+
+async def imported(command: Command, definitions: dict[str, Any], *options: str, code: int = OK) -> Any:
+    ended = await command("rabbitmq", "import", "-", "--json", *options, stdin=json.dumps(definitions).encode())
+    assert ended.code == code, ended.err
+    return ended.document
+
+
+async def declare_shop(client: Client) -> None:
+    """As the programs do that the export is of."""
+    for queue in SHOP["queues"][:3]:
+        await client.declare(queue["name"], **{key.replace("-", "_"): one for key, one in queue["arguments"].items()})
+    for exchange in reversed(SHOP["exchanges"]):
+        await client.exchange(exchange["name"], exchange["type"], arguments=exchange["arguments"])
+    for one in SHOP["bindings"]:
+        if one["destination_type"] == "queue":
+            await client.bind(one["destination"], one["source"], one["routing_key"], one["arguments"])
+        else:
+            await client.call(Exchange.Bind(0, one["destination"], one["source"], one["routing_key"]))
+
+
+async def everything(cluster: LocalCluster) -> tuple[object, ...]:
+    async with raftmq.connect(cluster.bootstrap) as client:
+        topics = {
+            topic.name: (len(topic.partitions), topic.max_batch_bytes, topic.amqp_settings, topic.unused_ms)
+            for topic in await client.admin.list_topics()
+        }
+        groups = {(group.topic, group.group): group.settings for group in await client.queues.list_groups()}
+        return topics, groups, {replace(one, bindings=frozenset(one.bindings)) for one in await client.exchanges.list()}
+
+
+async def test_an_import_makes_what_the_port_would(cluster: LocalCluster, command: Command) -> None:
+    async with connected(cluster) as client:
+        await declare_shop(client)
+    by_the_port = await everything(cluster)
+    async with raftmq.connect(cluster.bootstrap) as admin:
+        for topic in await admin.admin.list_topics():
+            await admin.admin.delete_topic(topic.name)
+        for exchange in await admin.exchanges.list():
+            await admin.exchanges.delete(exchange.name, force=True)
+    plain, counts = SHOP | {"policies": []}, {"queues": 3, "exchanges": 4, "bindings": 5}
+    assert (await imported(command, plain, "--dry-run"))["made"] == counts
+    assert await everything(cluster) == ({}, {}, set())
+    assert (await imported(command, plain))["made"] == counts
+    assert await everything(cluster) == by_the_port
+    again = await imported(command, plain)
+    assert (again["present"], sum(again["made"].values())) == (counts, 0)
+
+
+async def test_policies_act_and_programs_declare_as_before(cluster: LocalCluster, command: Command) -> None:
+    said = await command("rabbitmq", "import", "-", stdin=json.dumps(SHOP).encode("utf-16"))
+    assert "  queues: rückruf\n    temporary" in said.out
+    before = await everything(cluster)
+    async with connected(cluster, 2) as client:
+        await declare_shop(client)
+        assert await everything(cluster) == before
+        await client.publish("nobody.wants.it", b"stray", exchange="shop")
+        await client.publish("order.new", b"rejected", exchange="shop")
+        client.send(Basic.Reject((await client.get("orders", no_ack=False)).tag, requeue=False))
+        await client.consume("dead")
+        assert [(await client.delivery()).body for _ in range(2)] == [b"stray", b"rejected"]
+
+
+async def test_what_is_there_gets_its_policy_or_is_named(cluster: LocalCluster, command: Command) -> None:
+    async with connected(cluster) as client, raftmq.connect(cluster.bootstrap) as admin:
+        await client.declare("orders", x_delivery_limit=3)
+        await client.declare("sizes@home", x_max_priority=2)
+        await admin.admin.create_topic("dead", partitions=1)
+        await admin.queues.alter_group("orders", "amqp", drain_per_s=7)
+        definitions = SHOP | {"policies": [*SHOP["policies"], policy("brief", "dead", {"expires": 1})]}
+        told = await imported(command, definitions, code=REFUSED)
+        assert [(one["names"], "x-max-priority" in one["why"]) for one in told["conflicts"]] == [
+            (["sizes@home"], True)
+        ]
+        assert {"by-size -> sizes@home", "for dead"} <= {name for one in told["left_out"] for name in one["names"]}
+        assert (told["altered"]["queues"], told["made"]["bindings"]) == (1, 4)
+        settings = (await admin.queues.describe_group("orders", "amqp"))[0].settings
+        assert (settings.dead_letter_exchange, settings.drain_per_s) == ("graveyard", 7)
+        unused = {topic.name: topic.unused_ms for topic in await admin.admin.list_topics()}
+        assert (unused["orders"], unused["dead"]) == (86_400_000, 0)
+    assert (await imported(command, definitions, code=REFUSED))["altered"]["queues"] == 0
+    wrong = await command("rabbitmq", "import", "-", "--vhost", "shop", stdin=json.dumps(SHOP).encode())
+    assert (wrong.code, "/, staging" in wrong.err) == (USAGE, True)
+
+
+# -- messages ----------------------------------------------------------------------------------------------------------
+
+
+def old_to_new(cluster: LocalCluster, queue: str = "old") -> tuple[str, ...]:
+    return (
+        "rabbitmq",
+        "move",
+        queue,
+        "--to",
+        "new@here",
+        "--from",
+        f"amqp://127.0.0.1:{cluster.config.nodes[1].amqp_port}",
+    )
+
+
+async def bodies(client: Client, queue: str) -> list[bytes]:
+    count = await client.count(queue)
+    await client.consume(queue, no_ack=True)
+    return [(await client.delivery()).body for _ in range(count)]
+
+
+async def test_messages_are_moved_as_they_are(cluster: LocalCluster, command: Command) -> None:
+    contents = [b"", bytes(range(256)) * 5_000, *(b"%d" % number for number in range(2_500))]
+    async with connected(cluster) as client:
+        await client.exchange("shop", "fanout")
+        for queue in ("old", "twin"):
+            await client.declare(queue)
+            await client.bind(queue, "shop")
+        await client.declare("new@here", x_max_priority=5)
+        await client.publish("old", *contents)
+        await client.publish("a.key", b"urgent", exchange="shop", **PROPERTIES)
+        ended = await command(*old_to_new(cluster), "--json")
+        assert (ended.code, ended.document) == (OK, {"moved": len(contents) + 1, "left": 0})
+        moved, twin = await client.get("new@here"), await client.get("twin")
+        assert (moved.body, moved.method.exchange, moved.method.routing_key) == (b"urgent", "shop", "a.key")
+        assert moved.written == twin.written
+        assert await bodies(client, "new@here") == contents
+    assert (await command(*old_to_new(cluster))).out == "moved 0 messages\n"
+
+
+async def test_what_cannot_be_stored_stays_at_the_source(cluster: LocalCluster, command: Command) -> None:
+    async with connected(cluster) as client, raftmq.connect(cluster.bootstrap) as admin:
+        await client.declare("old")
+        await client.publish("old", b"first", large := b"x" * 200_000, b"last")
+        assert "there is no queue new@here here" in (await command(*old_to_new(cluster))).err
+        await admin.admin.create_topic("new_x40_here", partitions=1, max_batch_bytes=100_000)
+        ended = await command(*old_to_new(cluster))
+        assert (ended.code, ended.out, "MESSAGE_TOO_LARGE" in ended.err) == (REFUSED, "moved 1 message\n", True)
+        assert (await client.drain("new@here"), await client.drain("old")) == ([b"first"], [large, b"last"])
+
+
+async def test_a_source_that_gives_nothing_is_explained(
+    cluster: LocalCluster, command: Command, closed_address: str
+) -> None:
+    async with connected(cluster) as client:
+        await client.declare("new@here")
+    *verb, url = old_to_new(cluster, "missing")
+    for address, code, cause in (
+        (url, REFUSED, "no queue 'missing'"),
+        (f"{url}/shop", REFUSED, "NOT_ALLOWED"),
+        (f"amqp://ann:hidden@{closed_address}", UNAVAILABLE, "cannot be reached"),
+        (f"amqp://127.0.0.1:{cluster.config.nodes[0].client_port}", UNAVAILABLE, "does not speak AMQP"),
+        ("ann:hidden@old", USAGE, "has the form"),
+    ):
+        ended = await command(*verb, address)
+        assert (ended.code, cause in ended.err, "hidden" in ended.err) == (code, True, False), ended.err
+
+
+@pytest.mark.parametrize("end", [signal.SIGINT, pytest.param(signal.SIGKILL, marks=pytest.mark.slow)])
+async def test_a_move_goes_on_where_it_was_ended(
+    cluster: LocalCluster, command: Command, tmp_path: Path, end: signal.Signals
+) -> None:
+    contents = [b"%d" % number for number in range(8_000)]
+    async with connected(cluster) as client:
+        await client.declare("old")
+        await client.declare("new@here")
+        await client.publish("old", *contents)
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "raftmq", *old_to_new(cluster), "--follow", "--bootstrap", cluster.bootstrap,
+            cwd=tmp_path,
+        )  # fmt: skip
+        try:
+            await until(lambda: client.count("new@here"))
+        finally:
+            process.send_signal(end)
+        assert await process.wait() == (INTERRUPTED if end is signal.SIGINT else -end)
+
+        async def is_empty() -> bool:
+            assert (await command(*old_to_new(cluster))).code == OK
+            [counts] = (await command("queue", "describe", "old", "amqp", "--json")).document["partitions"]
+            return counts["done"] == len(contents)
+
+        await until(is_empty)
+        arrived = await bodies(client, "new@here")
+    assert arrived == contents if end is signal.SIGINT else set(arrived) == set(contents)
+
+
+# -- as any other queue ------------------------------------------------------------------------------------------------
+
+
+async def test_commands_show_declarations_and_properties(cluster: LocalCluster, command: Command) -> None:
+    async with connected(cluster) as client:
+        await client.declare("w1@host", x_max_length=10)
+        await client.bind("w1@host", "amq.topic", "#")
+        await client.publish("a.key", b"hello", exchange="amq.topic", **PROPERTIES)
+    declared = "'w1@host' with x-max-length=10"
+    assert declared in (await command("queue", "list")).out
+    assert [one["amqp"]["name"] for one in (await command("queue", "list", "--json")).document] == ["w1@host"]
+    assert declared in (await command("queue", "describe", "w1@host", "amqp")).out
+    assert "1 ready" in (await command("explain", "queue", "w1@host", "amqp")).out
+    peek = "queue", "peek", "w1@host", "amqp", "--state", "ready"
+    assert (await command(*peek)).out.splitlines()[1].split()[2:5] == ["amq.topic", "a.key", "hello"]
+    [peeked] = (await command(*peek, "--json")).document
+    assert peeked["amqp"]["properties"]["timestamp"] == 1_769_817_600
+    headers = {"small": 1, "price": "1.50", "nested": {"list": [1, "a"]}, "raw": {"base64": "/w=="}}
+    assert peeked["amqp"]["headers"] == headers
+    assert (await command("queue", "receive", "w1_x40_host", "amqp", "--json")).document["amqp"] == peeked["amqp"]
+
+
+async def test_queues_come_back_whole_from_a_backup(cluster: LocalCluster, command: Command, tmp_path: Path) -> None:
+    await imported(command, SHOP)
+    async with connected(cluster) as client:
+        await client.publish("size.xl", b"one", b"two", exchange="shop", headers={"size": 5})
+        await client.publish("sizes@home", b"urgent", b"urgent", **PROPERTIES)
+        urgent = await client.get("sizes@home")
+        await client.publish("orders", b"done", b"held")
+        assert (await client.get("orders")).body == b"done"
+        assert (await client.get("orders", no_ack=False)).body == b"held"
+        assert await client.count("sizes@home") + await client.count("orders") == 3  # and the gets are safe
+        before = await everything(cluster)
+        assert (await command("backup", "backup")).code == OK
+    restored = LocalCluster(clusters.configuration(tmp_path))
+    (tmp_path / "cluster.yml").write_text(config.dump(restored.config))
+    assert (await command("restore", "backup")).code == OK
+    try:
+        await restored.start_all()
+        await restored.wait_ready()
+        assert await everything(restored) == before
+        async with connected(restored, 3) as client:
+            await declare_shop(client)
+            await client.publish("size.s", b"new", exchange="shop", headers={"unit": "m"})
+            assert (await client.get("sizes@home")).written == urgent.written
+            assert await client.drain("sizes@home") == [b"one", b"two", b"new"]
+            held = await until(lambda: client.get("orders"))
+            assert (held.body, held.method.redelivered, await client.get("orders")) == (b"held", True, None)
+    finally:
+        await clusters.end(restored)

@@ -1,0 +1,65 @@
+"""An export means the same however it was saved, or the message names the cause."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from pathlib import Path
+
+import pytest
+
+from raftmq.cli.exits import CommandError
+from raftmq.cli.rabbitmq.definitions import Definitions, parse, read
+from raftmq.cli.texts import RowError
+from tests.rabbitmq.exports import SHOP
+
+TEXT = json.dumps(SHOP, ensure_ascii=False)
+CHATTER = (
+    'Exporting definitions in JSON to a file at "-" ...\r\n[warning] the locale {latin1} is odd\r\n{error,epmd}\r\n'
+)
+SAVED = {
+    "mark": TEXT.encode("utf-8-sig"),
+    "two marks": f"\ufeff{TEXT}".encode("utf-8-sig"),
+    "utf-16": f"{TEXT}\r\n".encode("utf-16"),
+    "utf-16 without a mark": TEXT.encode("utf-16-be"),
+    "chatter": (CHATTER + TEXT + "\ndone.\n").encode(),
+    "chatter in utf-16": (CHATTER + TEXT).encode("utf-16"),
+    "indented": json.dumps(SHOP, indent=2).replace("\n", "\r\n").encode(),
+    "packed": gzip.compress(TEXT.encode()),
+    "empty tables as lists": TEXT.replace("{}", "[]").encode(),
+}
+REFUSED = {
+    "it is empty": b" \n",
+    "begins with 'Error: unable to perform": b"Error: unable to perform an operation on node\n",
+    "cut short": TEXT[:200].encode(),
+    "line 2, column 13": b'said\n{"queues": [,]}',
+    "Erlang's own format": b"\x83P\0\0",
+    "no definitions": b'[{"name": "orders", "messages": 3}]',
+    "--encoding cp1252": TEXT.encode("cp1252"),
+    "seems to be 'ü'": TEXT.encode().decode("cp850").encode("utf-16"),
+    "more than one": f"{TEXT}\n{TEXT}".encode(),
+    "queues[1].name: Field required": b'{"queues": [{"name": "a"}, {}]}',
+    "half of a character": b'{"queues": [{"name": "\\ud800"}]}',
+}
+
+
+@pytest.mark.parametrize("way", SAVED)
+def test_it_is_the_same_however_it_was_saved(way: str, tmp_path: Path) -> None:
+    (file := tmp_path / "definitions.json").write_bytes(SAVED[way])
+    assert read(file) == Definitions.model_validate(SHOP)
+
+
+@pytest.mark.parametrize("cause", REFUSED)
+def test_the_cause_is_named(cause: str) -> None:
+    with pytest.raises(RowError) as refused:
+        parse(REFUSED[cause])
+    assert cause in str(refused.value)
+
+
+def test_a_code_page_has_to_be_named() -> None:
+    assert parse(TEXT.encode("cp1252"), "cp1252").queues[3].name == "rückruf"
+
+
+def test_a_file_that_is_not_there_is_named(tmp_path: Path) -> None:
+    with pytest.raises(CommandError, match=r"nothing\.json: No such file"):
+        read(tmp_path / "nothing.json")

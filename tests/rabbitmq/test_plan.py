@@ -1,0 +1,131 @@
+"""What definitions become, and that nothing is left out in silence."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.cli.rabbitmq.definitions import Definitions
+from raftmq.cli.rabbitmq.plan import Plan, Remarks, plan_of
+from raftmq.cli.rabbitmq.source import Address
+from tests.rabbitmq.exports import SHOP, Part, binding, exchange, policy, queue
+
+QUORUM = {"x-queue-type": "quorum"}
+
+
+def planned(vhost: str = "/", **parts: object) -> Plan:
+    return plan_of(Definitions.model_validate(parts), vhost)
+
+
+def named(remarks: Remarks) -> set[tuple[str, str]]:
+    return {(what, name) for (what, _), names in remarks.items() for name in names}
+
+
+def test_a_policy_changes_settings_and_no_declaration() -> None:
+    orders = planned(**SHOP).queues["orders"]
+    assert orders.declared.arguments == {"x-delivery-limit": 3, **QUORUM}
+    assert orders.unused_ms == 86_400_000
+    assert orders.by_policy["dead_letter_exchange"] == "graveyard"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "policies", "holds"),
+    [
+        ({}, [policy("a", "ob", {"max-length": 5}), policy("b", "", {"expires": 9}, priority=1)], {"x-expires": 9}),
+        ({}, [policy("a", "^ob", {"max-length": 5}), policy("b", "", {"expires": 9}, "exchanges")], {}),
+        ({}, [policy("a", "", {"max-length": 5}, "quorum_queues")], {}),
+        ({}, [policy("a", "", {"max-length": 5, "delivery-limit": 1})], {}),
+        (QUORUM, [policy("a", "", {"max-length": 5, "ha-mode": "all"})], QUORUM),
+        ({"x-max-length": 3}, [policy("a", "", {"max-length": 5})], {"x-max-length": 3}),
+        ({"x-max-length": 7}, [policy("a", "", {"max-length": 5})], {"x-max-length": 5}),
+        ({"x-overflow": "drop-head"}, [policy("a", "", {"overflow": "reject-publish"})], {"x-overflow": "drop-head"}),
+        (
+            {"x-overflow": "drop-head", "x-delivery-limit": -1, **QUORUM},
+            [policy("a", "", {"overflow": "reject-publish", "delivery-limit": 4})],
+            {"x-overflow": "reject-publish", "x-delivery-limit": 4, **QUORUM},
+        ),
+        (
+            {"x-dead-letter-exchange": "own"},
+            [policy("a", "", {"dead-letter-exchange": "other", "dead-letter-routing-key": "k"})],
+            {"x-dead-letter-exchange": "own", "x-dead-letter-routing-key": "k"},
+        ),
+    ],
+)
+def test_which_policy_holds(arguments: Part, policies: list[Part], holds: Part) -> None:
+    assert planned(queues=[queue("jobs", arguments)], policies=policies).queues["jobs"].governed.arguments == holds
+
+
+def test_the_operators_policy_holds_beside_the_other() -> None:
+    value = {"pattern": "", "apply-to": "queues", "priority": 0, "definition": [["max-length", 2]]}
+    plan = planned(
+        queues=[queue("jobs")], policies=[policy("a", "", {"max-length": 5, "message-ttl": 7})],
+        parameters=[{"component": "operator_policy", "name": "cap", "vhost": "/", "value": value}],
+    )  # fmt: skip
+    assert plan.queues["jobs"].governed.arguments == {"x-max-length": 2, "x-message-ttl": 7}
+    assert not plan.left_out
+
+
+def test_all_that_is_left_out_is_named() -> None:
+    odd = {"x-odd": 1, "x-queue-mode": "lazy", "x-max-length": 0, "x-overflow": "reject-publish-dlx"}
+    plan = planned(
+        **SHOP | {
+            "queues": [
+                queue("odd", odd), queue("brief", durable=False), queue("log", {"x-queue-type": "stream"}),
+                queue("amq.gen-1"), queue("a b"), queue("a_x20_b"),
+            ],
+            "exchanges": [exchange("ring", "x-consistent-hash"), exchange("in", "topic", {"x-what": 2})],
+            "bindings": [binding("in", "brief"), binding("ring", "odd", "1"), binding("in", "odd", "a." * 40)],
+            "policies": [
+                policy("ha", "odd", {"ha-mode": "all", "federation-upstream": "up"}), policy("idle", "^$", {}),
+                policy("posix", "[[:digit:]]", {"max-length": 1}),
+            ],
+            "parameters": [{"component": "shovel", "name": "dig", "vhost": "/", "value": {"src-uri": "secret"}}],
+        }
+    )  # fmt: skip
+    assert named(plan.left_out) == {
+        ("arguments", "x-odd=1 of odd"), ("arguments", "x-queue-mode=lazy of odd"), ("arguments", "x-what=2 of in"),
+        ("arguments", "x-max-length=0 of odd"), ("queues", "brief"), ("queues", "amq.gen-1"), ("queues", "a_x20_b"),
+        ("streams", "log"), ("exchanges", "ring"), ("bindings", "in -> brief"), ("bindings", "ring -> odd (1)"),
+        ("bindings", f"in -> odd ({'a.' * 40})"), ("keys of policies", "ha-mode=all of ha"),
+        ("keys of policies", "federation-upstream=up of ha"), ("policies", "idle"), ("policies", "posix"),
+        ("shovel parameters", "dig"), ("users", "ann"), ("permissions", "ann"), ("virtual hosts", "staging"),
+    }  # fmt: skip
+    assert plan.queues["odd"].declared.arguments == {"x-overflow": "reject-publish"}
+    assert named(plan.changed) == {("arguments", "x-overflow=reject-publish-dlx of odd")}
+    assert ([*plan.queues], [*plan.exchanges], plan.bindings) == (["odd", "a_x20_b"], ["in"], {})
+
+
+def test_an_alternate_comes_first_and_a_circle_is_named() -> None:
+    plan = planned(
+        exchanges=[exchange(name, "direct") for name in "abc"],
+        policies=[
+            policy(name, f"^{name}$", {"alternate-exchange": to})
+            for name, to in (("a", "b"), ("b", "a"), ("c", "amq.fanout"))
+        ],
+    )
+    alternates = [(name, one.alternate) for name, one in plan.exchanges.items()]
+    assert alternates == [("b", ""), ("a", "b"), ("amq.fanout", ""), ("c", "amq.fanout")]
+    assert named(plan.left_out) == {("keys of policies", "alternate-exchange=a for b")}
+
+
+def test_one_virtual_host_is_taken_and_a_file_of_one_names_none() -> None:
+    assert [*planned("staging", **SHOP).queues] == ["trial"]
+    assert [*planned("staging", queues=[{"name": "jobs"}]).queues] == ["jobs"]
+
+
+def test_a_header_without_a_value_fits_any() -> None:
+    plan = planned(queues=[queue("q")], bindings=[binding("amq.match", "q", arguments={"urgent": "undefined"})])
+    assert [one.headers for _, one in plan.bindings] == [(("urgent", b""),)]
+    assert named(plan.changed) == {("bindings", "amq.match -> q")}
+
+
+def test_addresses() -> None:
+    assert Address.parse("amqp://old") == Address.parse("amqp://guest:guest@old:5672/%2F")
+    assert Address.parse("amqp://old//").vhost == "/"
+    assert Address.parse("amqps://ann:a%2Fb@[::1]/shop") == Address("::1", 5671, "shop", "ann", "a/b", True)
+
+
+@pytest.mark.parametrize("url", ["old:5672", "http://old", "amqp://ann:hid/den@old", "amqp://a:12/den@old", "amqp://"])
+def test_a_wrong_address_is_not_repeated(url: str) -> None:
+    with pytest.raises(ValueError, match="has the form") as refused:
+        Address.parse(url)
+    assert "den" not in str(refused.value)
