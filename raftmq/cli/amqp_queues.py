@@ -5,9 +5,11 @@ from __future__ import annotations
 import base64
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
+from raftmq.amqp import fields
 from raftmq.amqp.declarations import GROUP, Declared, from_label, own_name, printable
 from raftmq.amqp.envelopes import Envelope
 from raftmq.amqp.records import ENVELOPE
@@ -60,6 +62,17 @@ def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:
     }
     route = {"exchange": envelope.exchange, "routing_key": envelope.key}
     return {"amqp": {**route, "properties": properties, "headers": _plain(envelope.headers)}}
+
+
+def compared_value(value: bytes) -> str:
+    """A header of a binding. The port marks those that are no text by a zero, and an empty text by that alone."""
+    if value == b"\0":
+        return '""'
+    if value.startswith(b"\0"):
+        with suppress(Refusal, ValueError):
+            [typed] = fields.table_of(value).values()  # the zero reads as a name that is empty
+            return f"{_plain(typed)} ({type(typed).__name__})"
+    return value.decode(errors="replace")
 
 
 def _plain(value: Any) -> object:

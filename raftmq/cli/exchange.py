@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output
+from raftmq.cli.amqp_queues import compared_value
 from raftmq.cli.exits import CommandError, explain
 from raftmq.cli.inputs import HeaderOption, parse_headers
 from raftmq.cli.runtime import JsonOption, Target, client_command
@@ -165,7 +166,7 @@ def _show_change(done: str, exchange: ExchangeDescription, as_json: bool) -> Non
 
 def _row(binding: BindingDescription) -> tuple[str, str]:
     """Return what a binding matches, and where it leads."""
-    headers = ", ".join(f"{name}={value.decode(errors='replace')}" for name, value in binding.headers)
+    headers = ", ".join(f"{name}={compared_value(value)}" for name, value in binding.headers)
     fits = f"{binding.match} of {headers}" if headers else binding.routing_key
     return fits, f"topic {binding.topic}" if binding.topic else f"exchange {binding.exchange}"
 

@@ -17,7 +17,11 @@ from pamqp.commands import Basic, Exchange
 
 import raftmq
 from raftmq import config
+from raftmq.cli.rabbitmq.definitions import Definitions
+from raftmq.cli.rabbitmq.importing import carry_out
+from raftmq.cli.rabbitmq.plan import plan_of
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.errors import DeadlineExceeded, Outcome
 from tests.amqp.client import Client, connected, until
 from tests.cli.conftest import Command, against, closed_address, forking, raftmq_command
 from tests.integration import clusters
@@ -108,9 +112,7 @@ async def test_what_is_there_gets_its_policy_or_is_named(cluster: LocalCluster, 
         await admin.queues.alter_group("orders", "amqp", drain_per_s=7)
         definitions = SHOP | {"policies": [*SHOP["policies"], policy("brief", "dead", {"expires": 1})]}
         told = await imported(command, definitions, code=REFUSED)
-        assert [(one["names"], "x-max-priority" in one["why"]) for one in told["conflicts"]] == [
-            (["sizes@home"], True)
-        ]
+        assert [(one["names"], "x-max-priority" in one["why"]) for one in told["conflicts"]] == [(["sizes@home"], True)]
         assert {"by-size -> sizes@home", "for dead"} <= {name for one in told["left_out"] for name in one["names"]}
         assert (told["altered"]["queues"], told["made"]["bindings"]) == (1, 4)
         settings = (await admin.queues.describe_group("orders", "amqp"))[0].settings
@@ -120,6 +122,23 @@ async def test_what_is_there_gets_its_policy_or_is_named(cluster: LocalCluster, 
     assert (await imported(command, definitions, code=REFUSED))["altered"]["queues"] == 0
     wrong = await command("rabbitmq", "import", "-", "--vhost", "shop", stdin=json.dumps(SHOP).encode())
     assert (wrong.code, "/, staging" in wrong.err) == (USAGE, True)
+
+
+async def test_an_import_goes_on_where_leaders_come_late(
+    cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with raftmq.connect(cluster.bootstrap) as client:
+        create = client.admin.create_topics
+
+        async def late(topics: Any, **options: Any) -> None:
+            await create(topics[:1], **options)
+            error = DeadlineExceeded("it has no leader yet", outcome=Outcome.APPLIED)
+            error.metadata["topic"] = topics[0].name
+            raise error
+
+        monkeypatch.setattr(client.admin, "create_topics", late)
+        imported = await carry_out(client, plan_of(Definitions.model_validate(SHOP), "/"), dry_run=False)
+        assert (len(await client.admin.list_topics()), imported.made["bindings"]) == (3, 5)
 
 
 # -- messages ----------------------------------------------------------------------------------------------------------
@@ -226,12 +245,14 @@ async def test_commands_show_declarations_and_properties(cluster: LocalCluster, 
     async with connected(cluster) as client:
         await client.declare("w1@host", x_max_length=10)
         await client.bind("w1@host", "amq.topic", "#")
+        await client.bind("w1@host", "amq.match", arguments={"size": 5, "unit": "", "x-match": "any"})
         await client.publish("a.key", b"hello", exchange="amq.topic", **PROPERTIES)
     declared = "'w1@host' with x-max-length=10"
     assert declared in (await command("queue", "list")).out
     assert [one["amqp"]["name"] for one in (await command("queue", "list", "--json")).document] == ["w1@host"]
     assert declared in (await command("queue", "describe", "w1@host", "amqp")).out
     assert "1 ready" in (await command("explain", "queue", "w1@host", "amqp")).out
+    assert 'any of size=5 (int), unit=""' in (await command("exchange", "list")).out
     peek = "queue", "peek", "w1@host", "amqp", "--state", "ready"
     assert (await command(*peek)).out.splitlines()[1].split()[2:5] == ["amq.topic", "a.key", "hello"]
     [peeked] = (await command(*peek, "--json")).document

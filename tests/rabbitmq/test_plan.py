@@ -35,7 +35,7 @@ def test_a_policy_changes_settings_and_no_declaration() -> None:
         ({}, [policy("a", "", {"max-length": 5}, "quorum_queues")], {}),
         ({}, [policy("a", "", {"max-length": 5, "delivery-limit": 1})], {}),
         (QUORUM, [policy("a", "", {"max-length": 5, "ha-mode": "all"})], QUORUM),
-        ({"x-max-length": 3}, [policy("a", "", {"max-length": 5})], {"x-max-length": 3}),
+        ({"x-max-length": 3.0}, [policy("a", "", {"max-length": 5})], {"x-max-length": 3}),
         ({"x-max-length": 7}, [policy("a", "", {"max-length": 5})], {"x-max-length": 5}),
         ({"x-overflow": "drop-head"}, [policy("a", "", {"overflow": "reject-publish"})], {"x-overflow": "drop-head"}),
         (
@@ -82,15 +82,15 @@ def test_all_that_is_left_out_is_named() -> None:
         }
     )  # fmt: skip
     assert named(plan.left_out) == {
-        ("arguments", "x-odd=1 of odd"), ("arguments", "x-queue-mode=lazy of odd"), ("arguments", "x-what=2 of in"),
+        ("arguments", "x-odd=1 of odd"), ("arguments", "x-queue-mode='lazy' of odd"), ("arguments", "x-what=2 of in"),
         ("arguments", "x-max-length=0 of odd"), ("queues", "brief"), ("queues", "amq.gen-1"), ("queues", "a_x20_b"),
         ("streams", "log"), ("exchanges", "ring"), ("bindings", "in -> brief"), ("bindings", "ring -> odd (1)"),
-        ("bindings", f"in -> odd ({'a.' * 40})"), ("keys of policies", "ha-mode=all of ha"),
-        ("keys of policies", "federation-upstream=up of ha"), ("policies", "idle"), ("policies", "posix"),
+        ("bindings", f"in -> odd ({'a.' * 40})"), ("keys of policies", "ha-mode='all' of ha"),
+        ("keys of policies", "federation-upstream='up' of ha"), ("policies", "idle"), ("policies", "posix"),
         ("shovel parameters", "dig"), ("users", "ann"), ("permissions", "ann"), ("virtual hosts", "staging"),
     }  # fmt: skip
     assert plan.queues["odd"].declared.arguments == {"x-overflow": "reject-publish"}
-    assert named(plan.changed) == {("arguments", "x-overflow=reject-publish-dlx of odd")}
+    assert named(plan.changed) == {("arguments", "x-overflow='reject-publish-dlx' of odd")}
     assert ([*plan.queues], [*plan.exchanges], plan.bindings) == (["odd", "a_x20_b"], ["in"], {})
 
 

@@ -15,7 +15,7 @@ import logging
 import random
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from typing import Any
 
@@ -31,6 +31,8 @@ CONNECT_S = 2.0
 HOLD_S = 0.3
 """How long a consumer has its messages before it settles them: so that faults find it with some."""
 PUT_BACK = 0.1
+_Held = tuple[int, dict[str, object]]
+"""A delivery's tag, and what the history knows it by."""
 
 
 def why_unavailable(*, tls: bool) -> str:
@@ -210,11 +212,7 @@ class _Publisher(_Program):
             await asyncio.sleep(TICK_S)
 
 
-@dataclass
 class _Consumer(_Program):
-    held: list[tuple[int, dict[str, object]]] = field(default_factory=list)
-    """Delivery tag, and what the history knows the delivery by."""
-
     async def run(self) -> None:
         while True:
             try:
@@ -225,7 +223,7 @@ class _Consumer(_Program):
 
     async def _consume(self, line: _Line) -> None:
         load, ends = self.load, self._end_of_life()
-        self.held = held = []
+        held: list[_Held] = []
         await line.ask(line.channel.basic_qos, prefetch_count=self.plan.prefetch)
         await line.ask(line.channel.basic_consume, load.topic, lambda _, *message: self._take(held, *message))
         is_last = False
@@ -245,7 +243,7 @@ class _Consumer(_Program):
                 for op in said:
                     load.recorder.settle("verdict", op, outcome)
 
-    def _take(self, held: list[tuple[int, dict[str, object]]], told: Any, properties: Any, body: bytes) -> None:
+    def _take(self, held: list[_Held], told: Any, properties: Any, body: bytes) -> None:
         recorder, value = self.load.recorder, decode(body)
         attempt = (properties.headers or {}).get("x-delivery-count", 0) + 1
         partition = self.load.partition_name(0)
@@ -254,7 +252,7 @@ class _Consumer(_Program):
         recorder.write("deliver", **about, attempt=attempt, failures=0, value=value, key="", left=0)
         held.append((told.delivery_tag, about))
 
-    def _settle(self, line: _Line, held: Sequence[tuple[int, dict[str, object]]]) -> list[int]:
+    def _settle(self, line: _Line, held: Sequence[_Held]) -> list[int]:
         """The operations of those that are acknowledged. Of one that is put back nothing is promised but that it comes
         again."""
         said = []

@@ -17,7 +17,7 @@ from raftmq.cli import output
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.inputs import reading_of
 from raftmq.cli.rabbitmq import definitions, source
-from raftmq.cli.rabbitmq.importing import KINDS, Outcome, carry_out
+from raftmq.cli.rabbitmq.importing import KINDS, Imported, carry_out
 from raftmq.cli.rabbitmq.moving import Move
 from raftmq.cli.rabbitmq.plan import Plan, Remarks, plan_of
 from raftmq.cli.runtime import JsonOption, Target, Waits, client_command
@@ -79,7 +79,7 @@ def _chosen(found: definitions.Definitions, vhost: str | None) -> str:
     return chosen
 
 
-def _show(plan: Plan, outcome: Outcome, *, dry_run: bool, as_json: bool) -> None:
+def _show(plan: Plan, outcome: Imported, *, dry_run: bool, as_json: bool) -> None:
     counts = {"made": outcome.made, "altered": outcome.altered, "present": outcome.present}
     remarks = {"left_out": plan.left_out, "changed": plan.changed, "conflicts": outcome.conflicts}
     if as_json:

@@ -21,6 +21,7 @@ from raftmq.cli.rabbitmq.policies import ALTERNATE
 from raftmq.client import Client
 from raftmq.client.admin import NewTopic
 from raftmq.client.exchanges import ExchangeDescription, ExchangeKindName
+from raftmq.errors import Outcome, RaftmqError
 from raftmq.metadata.exchanges import Binding, BindingHeader
 from raftmq.settings import QueueSettings
 from raftmq.survey.types import TopicDescription
@@ -33,7 +34,7 @@ Change = Callable[[], Awaitable[object]]
 
 
 @dataclass
-class Outcome:
+class Imported:
     """Counts are by `KINDS`."""
 
     made: Counter[str] = field(default_factory=Counter)
@@ -43,7 +44,7 @@ class Outcome:
     conflicts: Remarks = field(default_factory=Remarks)
 
 
-async def carry_out(client: Client, plan: Plan, *, dry_run: bool) -> Outcome:
+async def carry_out(client: Client, plan: Plan, *, dry_run: bool) -> Imported:
     """Adds to what the plan has left out. Raises RaftmqError."""
     return await _Import(client, plan, dry_run).run()
 
@@ -53,11 +54,11 @@ class _Import:
         self._client = client
         self._plan = plan
         self._dry_run = dry_run
-        self._outcome = Outcome()
+        self._outcome = Imported()
         self._different: set[tuple[str, str]] = set()
         """Kind and name."""
 
-    async def run(self) -> Outcome:
+    async def run(self) -> Imported:
         present = {exchange.name: exchange for exchange in await self._client.exchanges.list()}
         # Queues first: a cluster that has no room for them, or is too old, refuses before anything leads anywhere.
         await self._queues()
@@ -94,10 +95,23 @@ class _Import:
                 lacking = self._policies(topic, groups.get(key), queue)
                 (outcome.altered if lacking else outcome.present)["queues"] += 1
                 changes += lacking
-        if new:
-            await client.admin.create_topics(new, exist_ok=True, validate_only=self._dry_run, timeout_ms=TOPICS_MS)
+        await self._create(new)
         outcome.made["queues"] = len(new)
         await self._do(changes)
+
+    async def _create(self, topics: list[NewTopic]) -> None:
+        """On a busy cluster some have no leader in time. They are made all the same, and the next call tells of the
+        others."""
+        while topics:
+            try:
+                await self._client.admin.create_topics(
+                    topics, exist_ok=True, validate_only=self._dry_run, timeout_ms=TOPICS_MS
+                )
+                return
+            except RaftmqError as error:
+                if error.outcome is not Outcome.APPLIED or "topic" not in error.metadata:
+                    raise
+                topics = topics[[topic.name for topic in topics].index(error.metadata["topic"]) + 1 :]
 
     def _policies(self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue) -> list[Change]:
         """What a queue that is there lacks of its policies: a program may have declared it first."""

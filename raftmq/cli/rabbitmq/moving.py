@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from raftmq.amqp.declarations import AT_ONCE_MS, Declared
 from raftmq.amqp.records import written_record
 from raftmq.amqp.refusals import Refusal
 from raftmq.cli.exits import CommandError, ExitCode, explain
-from raftmq.cli.rabbitmq.source import SILENCE_S, Delivery, Source
+from raftmq.cli.rabbitmq.source import PREFETCH, SILENCE_S, Delivery, Source
 from raftmq.client import NewRecord
 from raftmq.client.producer import Producer
 from raftmq.client.types import RecordReceipt
@@ -26,6 +26,8 @@ from raftmq.v1 import types_pb2
 QUIET_S = 0.5
 """When nothing has come for so long, the source is asked whether there is more."""
 STARVED_S = 30.0
+TRICKLE_S = 2.0
+"""So long an end waits for a pause in a queue that is empty, and gets more all the time."""
 
 
 def record_of(delivery: Delivery, queue: Declared | None, now_ms: int) -> NewRecord:
@@ -53,6 +55,8 @@ class Move:
     moved: int = 0
     is_ending: bool = False
     """May be set at any time."""
+    _stored: list[int] = field(default_factory=list)
+    """Tags of messages that are here, and not acknowledged yet."""
 
     async def run(self, wanted: int | None) -> None:
         """Until `wanted` are moved, with those that are under way then, or the source has no more; None: until
@@ -63,6 +67,7 @@ class Move:
         while not self.is_ending and (wanted is None or self.moved < wanted):
             if deliveries := await self.source.take(QUIET_S):
                 await self._store(deliveries)
+                self._acknowledge()
             elif (await self.source.count())[0]:
                 if loop.time() - last_s < STARVED_S:
                     continue
@@ -74,10 +79,26 @@ class Move:
             elif wanted is not None:
                 break
             last_s = loop.time()
-        # Those under way would go back as redelivered, and in some queues to the end.
+        await self._run_out()
+
+    async def _run_out(self) -> None:
+        """Move those that are under way: a quorum queue would put them behind all others, also those that have not left
+        the broker when it is told to stop. So first it gets no acknowledgements, until it may send no more."""
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        while len(self._stored) < PREFETCH and loop.time() < began_s + STARVED_S:
+            await self._store(deliveries := await self.source.take(QUIET_S))
+            if (not deliveries or loop.time() > began_s + TRICKLE_S) and not (await self.source.count())[0]:
+                break
         self.source.stop()
         while not self.source.has_stopped and (deliveries := await self.source.take(SILENCE_S)):
             await self._store(deliveries)
+        self._acknowledge()
+
+    def _acknowledge(self) -> None:
+        if self._stored:
+            self.source.acknowledge(self._stored[-1], with_earlier=True)
+            self._stored.clear()
 
     async def _store(self, deliveries: list[Delivery]) -> None:
         """Raises CommandError for the first one that is not stored, once all that are have been acknowledged."""
@@ -96,14 +117,12 @@ class Move:
             failures.append(error)
         await self.producer.flush()
         stored = [one.tag for one, receipt in zip(deliveries, receipts, strict=False) if not receipt.exception()]
-        if len(stored) == len(deliveries):
-            self.source.acknowledge(stored[-1], with_earlier=True)
-        else:
-            for tag in stored:
-                self.source.acknowledge(tag, with_earlier=False)
+        self._stored += stored
         self.moved += len(stored)
         self.progress(self.moved)
-        if failures := [error for receipt in receipts if (error := receipt.exception())] + failures:
+        if failures := [failure for receipt in receipts if (failure := receipt.exception())] + failures:
+            for tag in self._stored:
+                self.source.acknowledge(tag, with_earlier=False)
             first = failures[0]
             why = explain(first) if isinstance(first, RaftmqError) else CommandError(str(first), code=ExitCode.REFUSED)
             raise CommandError(f"a message stays at the source: {why.message}", hint=why.hint, code=why.code)

@@ -173,7 +173,8 @@ class _Planner:
         """Those that the port takes. `what`: "arguments", or keys of a policy."""
         found, is_policy = {}, what != "arguments"
         for name, value in arguments.items():
-            shown = f"{name.removeprefix('x-') if is_policy else name}={value} of {of}"
+            value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them
+            shown = f"{name.removeprefix('x-') if is_policy else name}={value!r} of {of}"
             if (name, value) == ("x-overflow", "reject-publish-dlx"):  # without it the oldest would be dropped
                 self._plan.changed.add(what, "taken as reject-publish: what is refused is no dead letter", shown)
                 value = "reject-publish"
@@ -196,7 +197,7 @@ class _Planner:
                 given[name] = value
             elif key != ALTERNATE:
                 why = NOT_NEEDED if name in WITHOUT_EFFECT or key.startswith("ha-") else NO_EQUAL
-                self._leave_out("keys of policies", why, f"{key}={value} of {policy.name}")
+                self._leave_out("keys of policies", why, f"{key}={value!r} of {policy.name}")
         return self._supported(given, "keys of policies", policy.name)
 
     # -- exchanges ---------------------------------------------------------------------------------------------------
@@ -218,7 +219,7 @@ class _Planner:
             for name, value in exchange.arguments.items():
                 if name not in arguments:
                     why = UNKNOWN if name.startswith("x-") else NO_EQUAL
-                    self._leave_out("arguments", why, f"{name}={value} of {exchange.name}")
+                    self._leave_out("arguments", why, f"{name}={value!r} of {exchange.name}")
 
     def _alternate(self, exchange: Declared) -> str:
         """As its argument or its policy says."""
@@ -226,7 +227,7 @@ class _Planner:
         given = {} if policy is None else policy.definition
         for key, value in given.items():
             if key.startswith("federation-") and policy is not None:
-                self._leave_out("keys of policies", NO_EQUAL, f"{key}={value} of {policy.name}")
+                self._leave_out("keys of policies", NO_EQUAL, f"{key}={value!r} of {policy.name}")
         return own_name(str(exchange.arguments.get(ALTERNATE, given.get(ALTERNATE, ""))))
 
     def _place(self, key: str) -> None:
