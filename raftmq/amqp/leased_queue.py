@@ -16,12 +16,12 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from functools import partial
+from typing import NamedTuple, Protocol, TypeVar
 
 import structlog
 
 from raftmq.amqp.declarations import LEASE_MS, Declared
-from raftmq.amqp.envelopes import Envelope
 from raftmq.amqp.parts import PAUSE_S, Parts, Progress
 from raftmq.amqp.queue import Message, Queue, Taker, Verdict
 from raftmq.errors import NotFound, RaftmqError
@@ -30,6 +30,7 @@ _log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 RECEIVE_MAX = 1_000
+"""Messages of one call, and acknowledgements that go along with it."""
 TOKENS_MAX = 10_000
 WAIT_MS = 10_000
 EXTEND_EVERY_S = LEASE_MS / 5_000
@@ -38,7 +39,15 @@ SURPLUS_S = 0.2
 """
 PAUSE_MAX_S = 1.0
 BURIAL_S = 1.0
-_SENT = Envelope(b"\0\0", b"\0\0")
+GATHER_S = 0.01
+
+
+class Received(NamedTuple):
+    messages: list[Message]
+    ready: int
+    """How many more there are."""
+    late: int = 0
+    """Acknowledgements that came too late."""
 
 
 class Source(Protocol):
@@ -48,8 +57,10 @@ class Source(Protocol):
     def identity(self) -> object:
         """Differs from that of another queue of the same name."""
 
-    async def receive(self, worker: str, attempt: str, count: int, wait_ms: int) -> tuple[list[Message], int]:
-        """Lease messages, and tell how many more are ready. The same `attempt` again gets the same messages."""
+    async def receive(
+        self, worker: str, attempt: str, count: int, wait_ms: int, acks: Sequence[bytes] = ()
+    ) -> Received:
+        """Acknowledge `acks`, and lease messages. The same `attempt` again gets the same messages."""
 
     async def leave(self, worker: str) -> None:
         """End the worker's wait."""
@@ -80,6 +91,8 @@ class _Lease:
 
 
 class LeasedQueue(Queue):
+    keeps_content = False
+
     def __init__(
         self, parts: Parts, key: str, declared: Declared, changed: Callable[[Queue], None], source: Source
     ) -> None:
@@ -93,8 +106,13 @@ class LeasedQueue(Queue):
         self._settled = Progress()
         self._returned = 0
         """How far that has to come for all messages to be back that were put back."""
+        self._sending = asyncio.Lock()
+        """Held while verdicts are under way: so they become safe in their order."""
         self._is_waiting = False
+        self._has_backlog = False
+        """More messages were ready when the last ones were leased."""
         self._wanted = asyncio.Event()
+        self._gathering: tuple[asyncio.Event, asyncio.TimerHandle] | None = None
         self._pulling: asyncio.Task[None] | None = None
         self._leaving: asyncio.Task[None] | None = None
         self._settling: asyncio.Task[None] | None = None
@@ -107,7 +125,10 @@ class LeasedQueue(Queue):
 
     def feed(self) -> None:
         while self._surplus and (taker := self.consumers.next()) is not None:
-            taker.take(self._surplus.popleft())
+            count = min(len(self._surplus), taker.room() if len(self.consumers) == 1 else 1)
+            taker.take([self._surplus.popleft() for _ in range(count)])
+        if self._gathering is not None and not self._are_all_busy():
+            self._go_on()
         self._wanted.set()
         if self._pulling is None and self.consumers:
             self._pulling = self._parts.spawn(self._pull())
@@ -118,17 +139,38 @@ class LeasedQueue(Queue):
                 self._wanted.clear()
                 if self._settled.ended < self._returned:  # they come before the next ones
                     await self._settled.reached(self._returned)
-                elif self._surplus or not (room := self.consumers.room(RECEIVE_MAX)):
+                elif self._surplus or not self.consumers.room(1):
+                    self._send_verdicts()
                     await self._wait_for_room()
                 else:
-                    await self._receive(room)
+                    await self._gathered()
+                    if self._settled.ended >= self._returned and (room := self.consumers.room(RECEIVE_MAX)):
+                        await self._receive(room)
         except RaftmqError as error:
             if not isinstance(error, NotFound):
                 _log.warning("amqp consumers cancelled", queue=self.key, reason=error.reason, detail=error.message)
             self.end()
         finally:
-            self._pulling = None
+            self._pulling, self._has_backlog = None, False
+            self._send_verdicts()
             self._give_back()
+
+    def _are_all_busy(self) -> bool:
+        return bool(self.consumers) and all(taker.is_busy() for taker in self.consumers)
+
+    async def _gathered(self) -> None:
+        """Acknowledgements come one by one, and a call costs the nodes as much as a hundred messages in it. So while no
+        consumer would notice, both kinds of calls wait for more, and then leave together."""
+        if self._gathering is None and self._are_all_busy():
+            self._gathering = asyncio.Event(), asyncio.get_running_loop().call_later(GATHER_S, self._go_on)
+        if self._gathering is not None:
+            await self._gathering[0].wait()
+
+    def _go_on(self) -> None:
+        if self._gathering is not None:
+            (gathered, timer), self._gathering = self._gathering, None
+            timer.cancel()
+            gathered.set()
 
     async def _wait_for_room(self) -> None:
         try:
@@ -138,17 +180,37 @@ class LeasedQueue(Queue):
             self._give_back()
 
     async def _receive(self, room: int) -> None:
-        attempt = secrets.token_hex(8)
-        self._is_waiting = True
-        try:
-            received = await self._patiently(
-                lambda: self.source.receive(self._worker, attempt, room, WAIT_MS), lambda: bool(self.consumers)
-            )
-        finally:
-            self._is_waiting = False
+        if self._has_backlog and self._settling is None and 0 < len(self._verdicts.get(Verdict.ACK, ())) <= RECEIVE_MAX:
+            received = await self._acknowledge_and_receive(room)
+        else:
+            self._send_verdicts()
+            self._has_backlog, self._is_waiting = False, True
+            try:
+                received = await self._ask(room, WAIT_MS)
+            finally:
+                self._is_waiting = False
+        self._has_backlog = received is not None and received.ready > 0
         if received is not None:
-            self._surplus += self._hold(received[0])
+            self._surplus += self._hold(received.messages)
             self.feed()
+
+    async def _acknowledge_and_receive(self, room: int) -> Received | None:
+        """One call, and one entry of the log. It does not wait for messages: the acknowledgements would, too."""
+        async with self._sending:
+            messages, begun, received = self._verdicts.pop(Verdict.ACK), self._settled.begun, None
+            try:
+                received = await self._ask(room, 0, [message.token for message in messages])
+            finally:
+                if received is None:
+                    self._verdicts.setdefault(Verdict.ACK, []).extend(messages)
+            if received is not None:
+                self._is_safe(Verdict.ACK, messages, received.late)
+                self._settled.reach(begun)
+            return received
+
+    def _ask(self, room: int, wait_ms: int, acks: Sequence[bytes] = ()) -> Awaitable[Received | None]:
+        ask = partial(self.source.receive, self._worker, secrets.token_hex(8), room, wait_ms, acks)
+        return self._patiently(ask, lambda: bool(self.consumers))
 
     async def _patiently(self, ask: Callable[[], Awaitable[T]], is_wanted: Callable[[], bool]) -> T | None:
         """The answer, however often it has to be asked for. None: it is wanted no more. Raises what will not pass."""
@@ -173,9 +235,6 @@ class LeasedQueue(Queue):
             self._extending = self._extending or self._parts.spawn(self._extend())
         return messages
 
-    def delivered(self, message: Message) -> None:
-        message.envelope, message.body = _SENT, b""  # the source has them
-
     def _give_back(self) -> None:
         if self._surplus:
             surplus, self._surplus = self._surplus, deque()
@@ -183,6 +242,7 @@ class LeasedQueue(Queue):
 
     def remove(self, taker: Taker) -> None:
         super().remove(taker)
+        self._go_on()
         self._wanted.set()
         if not self.consumers and not self.is_gone:
             self._leaving = self._leaving or self._parts.spawn(self._leave())
@@ -207,17 +267,28 @@ class LeasedQueue(Queue):
         self._settled.begun += 1
         if verdict is Verdict.REQUEUE or verdict is Verdict.UNDELIVERED:
             self._returned = self._settled.begun
-        if self._settling is None:
+        if verdict is Verdict.ACK and self._has_backlog and self._pulling is not None:
+            self._wanted.set()  # it goes along with the next call for messages
+        else:
+            self._send_verdicts()
+
+    def _send_verdicts(self) -> None:
+        if self._settling is None and self._verdicts:
             self._settling = self._parts.spawn(self._settle_all())
 
     async def _settle_all(self) -> None:
         try:
             while self._verdicts:
-                verdicts, self._verdicts, begun = self._verdicts, {}, self._settled.begun
-                for verdict, messages in verdicts.items():
-                    for at in range(0, len(messages), TOKENS_MAX):
-                        await self._settle(verdict, messages[at : at + TOKENS_MAX])
-                self._settled.reach(begun)
+                await self._gathered()
+                async with self._sending:
+                    verdicts, self._verdicts, begun = self._verdicts, {}, self._settled.begun
+                    for verdict, messages in verdicts.items():
+                        for at in range(0, len(messages), TOKENS_MAX):
+                            await self._settle(verdict, messages[at : at + TOKENS_MAX])
+                    self._settled.reach(begun)
+                if self._has_backlog and self._pulling is not None and self._verdicts.keys() == {Verdict.ACK}:
+                    self._wanted.set()
+                    return
         finally:
             self._settling = None
 
@@ -227,8 +298,14 @@ class LeasedQueue(Queue):
             late = await self._patiently(lambda: self.source.settle(verdict, tokens), lambda: not self.is_gone)
         except RaftmqError as error:
             late = 0 if isinstance(error, NotFound) else len(tokens)
+        self._is_safe(verdict, messages, late or 0)
+
+    def _is_safe(self, verdict: Verdict, messages: Sequence[Message], late: int) -> None:
+        """The source has answered; for `late` of them, that their leases were over."""
         if late and verdict is Verdict.ACK:
             self._parts.messages["acknowledged_late"] += late
+            for tell in dict.fromkeys(message.too_late for message in messages if message.too_late):
+                tell()
             if self._parts.is_news("late", self.key):
                 _log.warning("amqp acknowledgements came too late", queue=self.key, messages=late)
         for message in messages:
@@ -264,17 +341,19 @@ class LeasedQueue(Queue):
                     await asyncio.sleep(PAUSE_S / 10)
 
     async def _until_all_is_there(self) -> None:
+        self._go_on()
         await self.source.flush()
         if self._leaving is not None:
             await asyncio.wait({self._leaving})
         self._give_back()
+        self._send_verdicts()
         await self._settled.reached(self._returned)
 
     async def get(self) -> tuple[Message | None, int]:
         await self._until_all_is_there()  # the acknowledgement of the one before may go along with it
         worker, attempt = self._new_worker(), secrets.token_hex(8)
         received = await self._patiently(lambda: self.source.receive(worker, attempt, 1, 0), lambda: not self.is_gone)
-        messages, ready = received or ([], 0)
+        messages, ready, _ = received or Received([], 0)
         if "x-single-active-consumer" in self.declared.arguments:
             with suppress(RaftmqError):
                 await self.source.leave(worker)
