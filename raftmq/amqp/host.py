@@ -41,6 +41,7 @@ class VirtualHost:
         self.dead_letters = DeadLetterRoutes(parts, self.routes)
         self.queues.bury, self.queues.unbound = self.dead_letters.bury, self.topology.unbound
         self.telling.on_metadata = self._follow
+        parts.view.temporary_queues = self.queues.listed
         self._guests = Guests(parts, self.queues)
         self._image = MetadataImage()
         self._ready = asyncio.Event()

@@ -73,6 +73,11 @@ class MemoryQueue(Queue):
     def own_consumers(self) -> int:
         return len(self.consumers) - self.guests
 
+    @property
+    def depth(self) -> tuple[int, int]:
+        """Messages that are ready, and the bytes of their bodies."""
+        return len(self._ready), self._ready_bytes
+
     def touch(self) -> None:
         if self._idle is not None:
             self._idle.cancel()

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from weakref import WeakValueDictionary
 
@@ -33,11 +33,14 @@ from raftmq.errors import NotFound, PreconditionFailed, Unavailable
 from raftmq.ids import NodeId
 from raftmq.metadata.image import MetadataImage
 from raftmq.records.state import TopicKind
+from raftmq.v1 import queue_pb2
 
 _log = structlog.get_logger(__name__)
 
 GENERATED, REPLIES = "amq.gen-", "amq.rabbitmq.reply-to"
 _MADE_UP = re.compile(r"(?:amq\.gen-|amq\.rabbitmq\.reply-to\.)([0-9]{1,10})-[0-9a-f]{32}")
+_HIDDEN = 26
+"""Characters of such a name that no list shows."""
 QUEUES_MAX = 100_000
 """In one node's memory."""
 FACTS_MAX = 300_000
@@ -145,6 +148,15 @@ class Queues:
         return (first is not None and first.is_exclusive) or self._directory.has_exclusive_consumer(queue.key)
 
     # -- those in this node's memory ---------------------------------------------------------------------------------
+
+    def listed(self) -> Iterator[tuple[str, queue_pb2.TemporaryQueue]]:
+        for key, queue in self.in_memory.items():
+            declared, (ready, ready_bytes) = queue.declared, queue.depth
+            yield key, queue_pb2.TemporaryQueue(
+                name=f"{key[:-_HIDDEN]}..." if is_made_up(key) else declared.name, node_id=self._directory.me,
+                exclusive=declared.exclusive, auto_delete=declared.auto_delete, consumers=self.consumers(key),
+                ready=ready, ready_bytes=ready_bytes,
+            )  # fmt: skip
 
     def made_up_name(self, prefix: str) -> str:
         return f"{prefix}{self._directory.me}-{secrets.token_hex(16)}"

@@ -31,6 +31,7 @@ from raftmq.broker.queues.admin import QueueAdminMethods
 from raftmq.broker.queues.groups import QueueGroupMethods
 from raftmq.broker.queues.receive import ReceiveMethod
 from raftmq.broker.queues.settle import SettleMethods
+from raftmq.broker.queues.temporary import TemporaryQueueMethod
 from raftmq.broker.queues.work import serve_work
 from raftmq.broker.routing import Forwarder
 from raftmq.broker.server import ClientServer
@@ -81,6 +82,7 @@ def assemble(
         **SettleMethods(view, queue_groups).entries(),
         **QueueAdminMethods(view, queue_groups).entries(),
         **ReceiveMethod(view, calls, rng).entries(),
+        **TemporaryQueueMethod(view, calls).entries(),
         "Queue.Work": StreamHandler(serve_work),
         **ExchangeService(view, publishing, calls).entries(),
         **groups.entries(),

@@ -188,6 +188,7 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     ),
     "Queue.DeleteGroup": (Need(DELETE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
     "Queue.ListGroups": (_topic(DESCRIBE),),
+    "Queue.ListTemporaryQueues": SIGNED_IN,  # each node leaves out what may not be seen
     "Queue.DescribeGroup": (Need(DESCRIBE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
     "Queue.Redrive": _ALTER_QUEUE,
     "Queue.DropParked": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -24,7 +24,7 @@ from raftmq.replica.append import Ack, AppendRequest, TopicLimits
 from raftmq.replica.local_partitions import LocalPartitions
 from raftmq.replica.queues.local_queues import LocalQueues
 from raftmq.settings import TOPIC_SETTINGS
-from raftmq.v1 import broker_pb2, types_pb2
+from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
 
 REPLAY_WAIT_MS = 1_000
 REPLAY_PAUSE_MS = 50
@@ -67,6 +67,8 @@ class MetadataView:
         self.queues = queues
         self.transactions: TransactionParts
         """``assemble`` sets it."""
+        self.temporary_queues: Callable[[], Iterable[tuple[str, queue_pb2.TemporaryQueue]]] = tuple
+        """Those in this node's memory, each with the topic whose rights it has. The AMQP port sets it."""
 
     # -- finding ---------------------------------------------------------------------------------------------------
 

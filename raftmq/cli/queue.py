@@ -29,6 +29,7 @@ from raftmq.cli.runtime import (
 from raftmq.cli.settings import SettingsArgument, changes_of, show_settings
 from raftmq.cli.times import moment, time_option
 from raftmq.client.queue_admin import QueueCounts, QueueGroupDescription, QueueSettings
+from raftmq.client.temporary_queues import TemporaryQueue
 from raftmq.errors import RaftmqError
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
@@ -114,6 +115,29 @@ async def list_groups(
         groups, columns, row, as_json=as_json, nothing="no queue groups",
         document=lambda found: asdict(found) | declaration_field(declared(found)),
     )  # fmt: skip
+
+
+@app.command()
+@client_command
+async def temporary(
+    target: Target,
+    text: Annotated[str, typer.Argument(metavar="TEXT", help="Those whose names have it.", show_default=False)] = "",
+    as_json: JsonOption = False,
+) -> None:
+    """List the queues that RabbitMQ's clients keep in the memory of nodes, the fullest first."""
+    async with target.look_up() as client:
+        found = await client.queues.list_temporary(text)
+
+    def row(queue: TemporaryQueue) -> tuple[object, ...]:
+        ends_with = "its connection" if queue.exclusive else "its last consumer" if queue.auto_delete else "its node"
+        return output.printable(queue.name), queue.node_id, queue.ready, queue.ready_bytes, queue.consumers, ends_with
+
+    columns = ["queue", "#node", "#ready", "#bytes", "#consumers", "ends with"]
+    output.show_list(found.queues, columns, row, as_json=as_json, nothing="no queues in memory")
+    if found.total > len(found.queues):
+        output.notice(f"{found.total - len(found.queues):,} more are left out")
+    if found.silent_nodes:
+        output.notice(f"no answer from node {', '.join(map(str, found.silent_nodes))}")
 
 
 @app.command()

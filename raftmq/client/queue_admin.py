@@ -12,6 +12,7 @@ from raftmq.client.convert import checked, to_duration, to_timestamp, unknown_op
 from raftmq.client.retry import may_retry_read
 from raftmq.client.router import DEFAULT_TIMEOUT_MS, ClientPart
 from raftmq.client.settling import SettleKind, SettleOptions, settle_request
+from raftmq.client.temporary_queues import TemporaryQueues
 from raftmq.errors import InvalidArgument, RaftmqError, UnexpectedVersion, UnknownQueueGroup
 from raftmq.settings import QUEUE_GROUP_SETTINGS, OverflowPolicy
 from raftmq.settings import QueueSettings as QueueSettings
@@ -244,6 +245,11 @@ class Queues(ClientPart):
         request = checked(queue_pb2.ListGroupsRequest)(topic=topic)
         answer = await self._read(lambda node: node.queue.ListGroups, request, timeout_ms)
         return tuple(map(_group, answer.groups))
+
+    async def list_temporary(self, name_contains: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> TemporaryQueues:
+        """The queues that RabbitMQ's clients keep in the memory of nodes."""
+        request = checked(queue_pb2.ListTemporaryQueuesRequest)(name_contains=name_contains)
+        return TemporaryQueues.of(await self._read(lambda node: node.queue.ListTemporaryQueues, request, timeout_ms))
 
     async def describe_group(
         self, topic: str, group: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS

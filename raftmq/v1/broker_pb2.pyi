@@ -1341,7 +1341,7 @@ class GetServerInfoResponse(_message.Message):
     11: the service Transactions, `transaction` of requests, `isolation` of reads, topics that keep the newest of each key.
     12: CreateTopics, topics with their queue groups, topics that end when unused, labels of exchanges and bindings;
     Purge, `ReceiveRequest.leave`, `ReceiveResponse.ready`, `ReleaseRequest.undelivered`, the settings of queue groups
-    from `depth_counts_leased` on.
+    from `depth_counts_leased` on; ListTemporaryQueues.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

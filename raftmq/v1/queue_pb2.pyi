@@ -2208,6 +2208,106 @@ class CancelScheduledResponse(_message.Message):
 Global___CancelScheduledResponse: _TypeAlias = CancelScheduledResponse  # noqa: Y015
 
 @_typing.final
+class ListTemporaryQueuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_CONTAINS_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    name_contains: _builtins.str
+    """Empty: all."""
+    node_id: _builtins.int
+    """0: of all nodes."""
+    def __init__(
+        self,
+        *,
+        name_contains: _builtins.str = ...,
+        node_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name_contains", b"name_contains", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListTemporaryQueuesRequest: _TypeAlias = ListTemporaryQueuesRequest  # noqa: Y015
+
+@_typing.final
+class TemporaryQueue(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    EXCLUSIVE_FIELD_NUMBER: _builtins.int
+    AUTO_DELETE_FIELD_NUMBER: _builtins.int
+    CONSUMERS_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    READY_BYTES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Of a name that a node has made up only the beginning, and "...": to know all of it is the right to use its queue."""
+    node_id: _builtins.int
+    exclusive: _builtins.bool
+    auto_delete: _builtins.bool
+    consumers: _builtins.int
+    """At all nodes."""
+    ready: _builtins.int
+    """Messages that wait for one, and the bytes of their bodies."""
+    ready_bytes: _builtins.int
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        node_id: _builtins.int = ...,
+        exclusive: _builtins.bool = ...,
+        auto_delete: _builtins.bool = ...,
+        consumers: _builtins.int = ...,
+        ready: _builtins.int = ...,
+        ready_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auto_delete", b"auto_delete", "consumers", b"consumers", "exclusive", b"exclusive", "name", b"name", "node_id", b"node_id", "ready", b"ready", "ready_bytes", b"ready_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TemporaryQueue: _TypeAlias = TemporaryQueue  # noqa: Y015
+
+@_typing.final
+class ListTemporaryQueuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    SILENT_NODES_FIELD_NUMBER: _builtins.int
+    total: _builtins.int
+    """How many there are."""
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___TemporaryQueue]:
+        """At most 1,000, those with the most messages first."""
+
+    @_builtins.property
+    def silent_nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Those that did not answer: their queues are missing."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        queues: _abc.Iterable[Global___TemporaryQueue] | None = ...,
+        total: _builtins.int = ...,
+        silent_nodes: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "queues", b"queues", "silent_nodes", b"silent_nodes", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListTemporaryQueuesResponse: _TypeAlias = ListTemporaryQueuesResponse  # noqa: Y015
+
+@_typing.final
 class FindProcessedKeysRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -146,6 +146,11 @@ class QueueStub:
                 request_serializer=raftmq_dot_v1_dot_queue__pb2.FindProcessedKeysRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_queue__pb2.FindProcessedKeysResponse.FromString,
                 _registered_method=True)
+        self.ListTemporaryQueues = channel.unary_unary(
+                '/raftmq.v1.Queue/ListTemporaryQueues',
+                request_serializer=raftmq_dot_v1_dot_queue__pb2.ListTemporaryQueuesRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_queue__pb2.ListTemporaryQueuesResponse.FromString,
+                _registered_method=True)
 
 
 class QueueServicer:
@@ -318,6 +323,14 @@ class QueueServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListTemporaryQueues(self, request, context):
+        """Queues of RabbitMQ's clients that do not last. They are no topics, but in the memory of a node; those are listed whose
+        names, as those of topics, the caller may describe.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_QueueServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -420,6 +433,11 @@ def add_QueueServicer_to_server(servicer, server):
                     servicer.FindProcessedKeys,
                     request_deserializer=raftmq_dot_v1_dot_queue__pb2.FindProcessedKeysRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_queue__pb2.FindProcessedKeysResponse.SerializeToString,
+            ),
+            'ListTemporaryQueues': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListTemporaryQueues,
+                    request_deserializer=raftmq_dot_v1_dot_queue__pb2.ListTemporaryQueuesRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_queue__pb2.ListTemporaryQueuesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -974,6 +992,33 @@ class Queue:
             '/raftmq.v1.Queue/FindProcessedKeys',
             raftmq_dot_v1_dot_queue__pb2.FindProcessedKeysRequest.SerializeToString,
             raftmq_dot_v1_dot_queue__pb2.FindProcessedKeysResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListTemporaryQueues(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Queue/ListTemporaryQueues',
+            raftmq_dot_v1_dot_queue__pb2.ListTemporaryQueuesRequest.SerializeToString,
+            raftmq_dot_v1_dot_queue__pb2.ListTemporaryQueuesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -109,6 +109,10 @@ class QueueStub:
     """Which of these processed keys (Ack, AckAndPublish) the group remembers, where, and since when. Covers everything that
     was acknowledged before the call.
     """
+    ListTemporaryQueues: _grpc.UnaryUnaryMultiCallable[_queue_pb2.ListTemporaryQueuesRequest, _queue_pb2.ListTemporaryQueuesResponse]
+    """Queues of RabbitMQ's clients that do not last. They are no topics, but in the memory of a node; those are listed whose
+    names, as those of topics, the caller may describe.
+    """
 
 @_typing.type_check_only
 class QueueAsyncStub(QueueStub):
@@ -190,6 +194,10 @@ class QueueAsyncStub(QueueStub):
     FindProcessedKeys: _aio.UnaryUnaryMultiCallable[_queue_pb2.FindProcessedKeysRequest, _queue_pb2.FindProcessedKeysResponse]  # type: ignore[assignment]
     """Which of these processed keys (Ack, AckAndPublish) the group remembers, where, and since when. Covers everything that
     was acknowledged before the call.
+    """
+    ListTemporaryQueues: _aio.UnaryUnaryMultiCallable[_queue_pb2.ListTemporaryQueuesRequest, _queue_pb2.ListTemporaryQueuesResponse]  # type: ignore[assignment]
+    """Queues of RabbitMQ's clients that do not last. They are no topics, but in the memory of a node; those are listed whose
+    names, as those of topics, the caller may describe.
     """
 
 class QueueServicer(metaclass=_abc_1.ABCMeta):
@@ -389,6 +397,16 @@ class QueueServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_queue_pb2.FindProcessedKeysResponse, _abc.Awaitable[_queue_pb2.FindProcessedKeysResponse]]:
         """Which of these processed keys (Ack, AckAndPublish) the group remembers, where, and since when. Covers everything that
         was acknowledged before the call.
+        """
+
+    @_abc_1.abstractmethod
+    def ListTemporaryQueues(
+        self,
+        request: _queue_pb2.ListTemporaryQueuesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_queue_pb2.ListTemporaryQueuesResponse, _abc.Awaitable[_queue_pb2.ListTemporaryQueuesResponse]]:
+        """Queues of RabbitMQ's clients that do not last. They are no topics, but in the memory of a node; those are listed whose
+        names, as those of topics, the caller may describe.
         """
 
 def add_QueueServicer_to_server(servicer: QueueServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

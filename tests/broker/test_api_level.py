@@ -28,7 +28,7 @@ LEVELS = {
     "ListGroupActivity ListQueueActivity Explain TraceRecord SearchRecords",
     10: "Access: Logout; Cluster: Balance",
     11: "Transactions: BeginTransaction EndTransaction Enlist ListTransactions DescribeTransaction AbortTransaction",
-    12: "Admin: CreateTopics; Queue: Purge",
+    12: "Admin: CreateTopics; Queue: Purge ListTemporaryQueues",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 

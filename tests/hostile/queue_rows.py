@@ -150,6 +150,8 @@ def _groups(topic: str) -> Iterator[Parts]:
     for name in ("DeleteGroup", "DescribeGroup"):
         kind = getattr(queue_pb2, f"{name}Request")
         yield _row(name, "an unknown group", kind(topic=topic, group="g"), "group", "UNKNOWN_QUEUE_GROUP")
+    elsewhere = queue_pb2.ListTemporaryQueuesRequest(node_id=77)
+    yield _row("ListTemporaryQueues", "an unknown node", elsewhere, "node_id", "UNKNOWN_NODE")
     yield _row("ListGroups", "an unknown topic", queue_pb2.ListGroupsRequest(topic="nope"), "topic", "UNKNOWN_TOPIC")
     for what, group in (("a slash", "a/b"), ("a reserved name", "__g"), ("a mebibyte", "x" * 2**20)):
         yield _row("SetGroup", what, queue_pb2.SetGroupRequest(topic=topic, group=group), "group")

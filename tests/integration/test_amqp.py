@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import urllib.request
+from contextlib import suppress
 
 import pytest
 from pamqp.commands import Basic, Channel, Exchange, Queue
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.client.temporary_queues import TemporaryQueue
 from raftmq.ids import NodeId
 from tests.amqp.client import Closed, connected, dialled, refusal, until
 
@@ -146,6 +148,23 @@ async def test_thousands_of_queues_come_and_go_without_a_trace(cluster: LocalClu
     assert [metric(cluster, 1, name) for name in ("temporary_queues", "temporary_queue_bytes")] == before
 
 
+async def test_queues_in_memory_are_listed_without_the_names_that_open_them(cluster: LocalCluster) -> None:
+    async with (
+        connected(cluster, 2) as second,
+        connected(cluster, 3) as third,
+        raftmq.connect(cluster.bootstrap) as client,
+    ):
+        made_up = (await second.declare(lasts=False, exclusive=True)).queue
+        await third.declare("w1@host", lasts=False, auto_delete=True)
+        await second.publish("w1@host", b"a", b"bc", b"def")
+        await second.consume("w1@host", prefetch=1)
+        await second.delivery()
+        found = await client.queues.list_temporary()
+        assert found.queues[0] == TemporaryQueue("w1@host", 3, False, True, consumers=1, ready=2, ready_bytes=5)
+        assert (found.queues[1].name, found.total, found.silent_nodes) == (f"{made_up[:16]}...", 2, ())
+        assert (await client.queues.list_temporary(made_up[:17])).total == 0
+
+
 async def test_a_delayed_message_waits(cluster: LocalCluster) -> None:
     async with connected(cluster) as rabbit:
         await rabbit.exchange("later", "x-delayed-message", arguments={"x-delayed-type": "fanout"})
@@ -239,3 +258,48 @@ async def test_a_node_that_stops_hands_its_consumers_messages_back(cluster: Loca
         await stopping
         got = await staying.get("work")
         assert (got.body, got.method.redelivered) == (b"begun", True)
+
+
+@pytest.mark.slow
+async def test_a_node_that_hangs_loses_its_names_and_its_leases_and_says_so_when_it_is_back(
+    cluster: LocalCluster,
+) -> None:
+    async with connected(cluster, 2) as stalled:
+        async with connected(cluster, 1) as maker:
+            await maker.declare("work")
+            await maker.declare("elsewhere", lasts=False, auto_delete=False)
+            await maker.publish("work", b"slow")
+            await maker.publish("elsewhere", b"slow, too")
+        for name in ("twin", "kept"):
+            await stalled.declare(name, lasts=False, exclusive=True)
+        twin = await stalled.consume("twin")
+        await stalled.bind("kept", "amq.fanout")
+        held = [await stalled.get(queue, no_ack=False) for queue in ("work", "elsewhere")]
+        cluster.pause(NodeId(2))
+        try:
+
+            async def takes_the_name() -> bool:
+                """Until the silent node is forgotten, who asks for its queue is told to connect again."""
+                with suppress(Closed):
+                    async with connected(cluster, 1) as trying:
+                        return bool(await trying.declare("twin", lasts=False))
+                return False
+
+            async with connected(cluster, 1) as client:
+                await until(takes_the_name)
+                again = [await until(lambda queue=queue: client.get(queue)) for queue in ("work", "elsewhere")]
+                assert [one.method.redelivered for one in again] == [True, True]
+                cluster.resume(NodeId(2))
+                assert (await stalled.expect(Basic.Cancel)).consumer_tag == twin
+
+                async def is_routed_again() -> bool:
+                    await client.publish("", b"", exchange="amq.fanout")
+                    return await stalled.count("kept") > 0
+
+                await until(is_routed_again)
+                for name in ("elsewhere", "twin"):
+                    await client.call(Queue.Delete(queue=name))
+        finally:
+            cluster.resume(NodeId(2))
+        stalled.send(Basic.Ack(held[0].tag))
+        assert "came too late" in (await refusal(stalled.delivery())).text

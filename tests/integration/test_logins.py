@@ -346,7 +346,7 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
     async with AsyncExitStack() as stack:
         admin = await stack.enter_async_context(raftmq.connect(home.addresses[0], tls=home.admin))
         await admin.users.add("rabbit", PASSWORD)
-        await admin.access.add_rules(rules)
+        await admin.admin.add_rules(rules)
         stranger, user, other = [
             await stack.enter_async_context(amqp.dialled(port, one)) for one in (trusted, trusted, certified)
         ]
@@ -368,7 +368,7 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)
         await user.consume("mine.work")
         await user.delivery()
-        await admin.access.remove_rules(rules[1:])
+        await admin.admin.remove_rules(rules[1:])
         assert (await amqp.refusal(user.delivery())).code in (403, 404)
         await admin.users.delete("rabbit")
         assert "the user was deleted" in (await amqp.refusal(user.delivery())).text
