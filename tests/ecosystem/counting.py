@@ -27,8 +27,11 @@ def counts(cluster: LocalCluster) -> dict[str, list[int]]:
     return found
 
 
-async def count_through_deaths(cluster: LocalCluster, start: Callable[[], Program], *, exactly_once: bool) -> None:
-    """A node dies while the program that `start` starts is at work, and then the program, with all that it had."""
+async def count_through_deaths(
+    cluster: LocalCluster, start: Callable[[], Program], *, exactly_once: bool, ready: str = ""
+) -> None:
+    """A node dies while the program that `start` starts is at work, and then the program, with all that it had.
+    `ready`: its successor gets no lines before its log says this."""
 
     def has_counted(lines: int) -> bool:
         found = counts(cluster)
@@ -44,6 +47,7 @@ async def count_through_deaths(cluster: LocalCluster, start: Callable[[], Progra
     program.kill()
     await cluster.start(killed)
     program = start()
+    await program.until(lambda: ready in program.log.read_text())
     await asyncio.to_thread(write, cluster, "lines", RECORDS)
     await program.until(lambda: has_counted(3 * LINES))
     program.stop()

@@ -27,4 +27,5 @@ async def test_counts_go_on(cluster: LocalCluster, programs: Programs, guarantee
             GUARANTEE=guarantee,
         )
 
-    await count_through_deaths(cluster, start, exactly_once=guarantee != "at_least_once")
+    # Of lines that wait while it restores its table, it sometimes leaves some uncounted, and commits no further.
+    await count_through_deaths(cluster, start, exactly_once=guarantee != "at_least_once", ready="Worker ready")

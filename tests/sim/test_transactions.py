@@ -96,7 +96,7 @@ BUGS: list[tuple[Callable[[Patch], None], Callable[[int], Plan], str]] = [
     (bugs.open_records_read, crowded, "T4"),
     (bugs.aborted_for_good, crowded, ", others ["),
     (bugs.ends_not_numbered, billing, "L5 no phantom"),
-    (bugs.late_end_of_offsets, billing, "T7"),
+    (bugs.committed_offsets_dropped, billing, "T7"),
     (bugs.aborted_acknowledgements_count, billing, "T7"),
 ]
 
