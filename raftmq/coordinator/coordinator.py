@@ -244,7 +244,7 @@ class Coordinator:
         """Return when `groups` know the end of a producer's transaction, now or before. One that is gone has nothing to
         lose by it. Raises as ``Proposals.change``."""
         self._enlistments_of(at).void(end.producer_id)
-        change = commands.EndTransaction(end.producer_id, end.epoch, end.commit, end.is_new_epoch)
+        change = commands.EndTransaction(end.producer_id, end.epoch, end.commit, end.is_new_epoch, end.number)
         await asyncio.gather(*(self.proposals.change(at, name, change, timeout_ms) for name in groups))
 
     def _enlistments_of(self, at: GroupId) -> Enlistments:
@@ -303,7 +303,7 @@ class Coordinator:
                 del self._tending[at]
                 task.result()
         for at in led:
-            if at not in self._tending and (due := self._due(at, now)):
+            if at not in self._tending and self.machine(at).groups and (due := self._due(at, now)):
                 self._tending[at] = asyncio.create_task(self._tend(at, due), name=f"tend-groups-{at}")
 
     def _due(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
@@ -328,7 +328,7 @@ class Coordinator:
                 raise answer
 
     def _led(self) -> list[GroupId]:
-        led = self._host.replicas.led.items()
+        led = self._host.replicas.coordinated.items()
         return sorted(at for at, group in led if isinstance(group.machine, GroupsMachine) and group.can_serve())
 
     def _session(self, at: GroupId) -> Sessions:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import urllib.request
+from contextlib import suppress
 
 import pytest
 from pamqp.commands import Basic, Channel, Exchange, Queue
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.client.temporary_queues import TemporaryQueue
 from raftmq.ids import NodeId
 from tests.amqp.client import Closed, connected, dialled, refusal, until
 
@@ -38,7 +40,7 @@ async def test_a_queue_is_the_same_for_raftmqs_own_clients(cluster: LocalCluster
                 headers = dict(message.headers)
             assert (message.value, headers["shop"], headers["raftmq-correlation-id"]) == (b"from amqp", b"eu", b"7")
         async with client.producer(topic.name) as producer:
-            await producer.send(b"from grpc", key=b"k", headers={"content-type": b"a/b", "shop": b"us"})
+            await producer.send(b"from grpc", key=b"k", headers=[("content-type", b"a/b"), ("shop", b"us")])
         got = await until(lambda: rabbit.get("jobs eu"))
         assert (got.body, got.properties.content_type, got.method.routing_key) == (b"from grpc", "a/b", "jobs eu")
         assert got.properties.headers == {"shop": "us", "raftmq-key": "k"}
@@ -76,6 +78,21 @@ async def test_a_dead_letter_waits_until_its_exchange_is_there(cluster: LocalClu
         await rabbit.bind(graves, "amq.fanout")
         await client.queues.alter_group("work", "amqp", dead_letter_exchange="amq.fanout")
         assert (await until(lambda: rabbit.get(graves))).body == b"hard"
+
+
+async def test_a_paused_queue_delivers_nothing_and_takes_acknowledgements(cluster: LocalCluster) -> None:
+    async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
+        await rabbit.declare("paused")
+        await rabbit.publish("paused", b"first", b"second", b"third")
+        await rabbit.consume("paused", prefetch=1)
+        first = await rabbit.delivery()
+        await client.queues.alter_group("paused", "amqp", paused=True)
+        await rabbit.exchange("known-everywhere-behind-the-pause")
+        rabbit.send(Basic.Ack(first.tag))
+        assert (await rabbit.get("paused"), await rabbit.count("paused")) == (None, 2)
+        assert (await client.queues.describe_group("paused", "amqp"))[1][0].acked == 1
+        await client.queues.alter_group("paused", "amqp", paused=False)
+        assert (await rabbit.delivery()).body == b"second"
 
 
 async def test_replies_find_their_caller_through_any_node(cluster: LocalCluster) -> None:
@@ -129,6 +146,23 @@ async def test_thousands_of_queues_come_and_go_without_a_trace(cluster: LocalClu
         assert [await owner.count(name) for name in names[::100]] == [1] * 20
         assert metric(cluster, 1, "temporary_queues") == before[0] + 2_000
     assert [metric(cluster, 1, name) for name in ("temporary_queues", "temporary_queue_bytes")] == before
+
+
+async def test_queues_in_memory_are_listed_without_the_names_that_open_them(cluster: LocalCluster) -> None:
+    async with (
+        connected(cluster, 2) as second,
+        connected(cluster, 3) as third,
+        raftmq.connect(cluster.bootstrap) as client,
+    ):
+        made_up = (await second.declare(lasts=False, exclusive=True)).queue
+        await third.declare("w1@host", lasts=False, auto_delete=True)
+        await second.publish("w1@host", b"a", b"bc", b"def")
+        await second.consume("w1@host", prefetch=1)
+        await second.delivery()
+        found = await client.queues.list_temporary()
+        assert found.queues[0] == TemporaryQueue("w1@host", 3, False, True, consumers=1, ready=2, ready_bytes=5)
+        assert (found.queues[1].name, found.total, found.silent_nodes) == (f"{made_up[:16]}...", 2, ())
+        assert (await client.queues.list_temporary(made_up[:17])).total == 0
 
 
 async def test_a_delayed_message_waits(cluster: LocalCluster) -> None:
@@ -224,3 +258,48 @@ async def test_a_node_that_stops_hands_its_consumers_messages_back(cluster: Loca
         await stopping
         got = await staying.get("work")
         assert (got.body, got.method.redelivered) == (b"begun", True)
+
+
+@pytest.mark.slow
+async def test_a_node_that_hangs_loses_its_names_and_its_leases_and_says_so_when_it_is_back(
+    cluster: LocalCluster,
+) -> None:
+    async with connected(cluster, 2) as stalled:
+        async with connected(cluster, 1) as maker:
+            await maker.declare("work")
+            await maker.declare("elsewhere", lasts=False, auto_delete=False)
+            await maker.publish("work", b"slow")
+            await maker.publish("elsewhere", b"slow, too")
+        for name in ("twin", "kept"):
+            await stalled.declare(name, lasts=False, exclusive=True)
+        twin = await stalled.consume("twin")
+        await stalled.bind("kept", "amq.fanout")
+        held = [await stalled.get(queue, no_ack=False) for queue in ("work", "elsewhere")]
+        cluster.pause(NodeId(2))
+        try:
+
+            async def takes_the_name() -> bool:
+                """Until the silent node is forgotten, who asks for its queue is told to connect again."""
+                with suppress(Closed):
+                    async with connected(cluster, 1) as trying:
+                        return bool(await trying.declare("twin", lasts=False))
+                return False
+
+            async with connected(cluster, 1) as client:
+                await until(takes_the_name)
+                again = [await until(lambda queue=queue: client.get(queue)) for queue in ("work", "elsewhere")]
+                assert [one.method.redelivered for one in again] == [True, True]
+                cluster.resume(NodeId(2))
+                assert (await stalled.expect(Basic.Cancel)).consumer_tag == twin
+
+                async def is_routed_again() -> bool:
+                    await client.publish("", b"", exchange="amq.fanout")
+                    return await stalled.count("kept") > 0
+
+                await until(is_routed_again)
+                for name in ("elsewhere", "twin"):
+                    await client.call(Queue.Delete(queue=name))
+        finally:
+            cluster.resume(NodeId(2))
+        stalled.send(Basic.Ack(held[0].tag))
+        assert "came too late" in (await refusal(stalled.delivery())).text

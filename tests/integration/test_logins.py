@@ -33,6 +33,7 @@ import raftmq
 from raftmq.cli.bench.connecting import dialled
 from raftmq.cli.runtime import TLS_VARIABLE
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.client.access_rules import AccessRule
 from raftmq.client.login import read_password
 from raftmq.config import ClusterConfig, dump, load
 from raftmq.errors import PermissionDenied, Unauthenticated
@@ -339,13 +340,13 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
     trusted, certified = (ssl.create_default_context(cafile=certificates / "ca.pem") for _ in range(2))
     certified.load_cert_chain(home.admin)
     rules = [
-        raftmq.AccessRule("rabbit", "topic", "mine.*", allow=("create", "read", "write")),
-        raftmq.AccessRule("rabbit", "group", "amqp", allow=("read",)),
+        AccessRule("rabbit", "topic", "mine.*", allow=("create", "read", "write")),
+        AccessRule("rabbit", "group", "amqp", allow=("read",)),
     ]
     async with AsyncExitStack() as stack:
         admin = await stack.enter_async_context(raftmq.connect(home.addresses[0], tls=home.admin))
         await admin.users.add("rabbit", PASSWORD)
-        await admin.access.add_rules(rules)
+        await admin.admin.add_rules(rules)
         stranger, user, other = [
             await stack.enter_async_context(amqp.dialled(port, one)) for one in (trusted, trusted, certified)
         ]
@@ -367,7 +368,7 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)
         await user.consume("mine.work")
         await user.delivery()
-        await admin.access.remove_rules(rules[1:])
+        await admin.admin.remove_rules(rules[1:])
         assert (await amqp.refusal(user.delivery())).code in (403, 404)
         await admin.users.delete("rabbit")
         assert "the user was deleted" in (await amqp.refusal(user.delivery())).text
