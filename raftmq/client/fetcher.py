@@ -240,13 +240,14 @@ class PartitionFetcher:
         that wait in vain for one topic at one node, one is answered every few seconds, and the others seldom.
 
         A replica that follows does not notice while it waits that it is left behind, and is asked often."""
-        settings, sentries = self._settings, self._router.sentries
+        settings = self._settings
         was_idle, self._is_idle = self._is_idle, False  # after a failure the partition is to be heard of soon
         if not was_idle or settings.rack:
             yield min(settings.max_wait_ms, BUSY_WAIT_MS)
             return
         most_ms = min(settings.max_wait_ms, max(BUSY_WAIT_MS, settings.unavailable_timeout_ms // 4))
         post = self.topic, self._router.metadata.image.leader(self.topic, self.partition).node_id
+        sentries = self._router.sentries
         if post in sentries:
             yield most_ms
             return
