@@ -44,11 +44,9 @@ def envelope_in(headers: Sequence[tuple[str, bytes]]) -> Envelope | None:
     if not headers or headers[0][0] != ENVELOPE:
         return None
     try:
-        envelope = Envelope.parse(b"".join(value for name, value in headers if name == ENVELOPE))
-        envelope.check()
+        return Envelope.parse(b"".join(value for name, value in headers if name == ENVELOPE))
     except Refusal:
         return None
-    return envelope
 
 
 def envelope_field(headers: Sequence[tuple[str, bytes]]) -> dict[str, object]:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from raftmq.amqp.declarations import AT_ONCE_MS, Declared
+from raftmq.amqp.envelopes import Envelope
 from raftmq.amqp.records import written_record
 from raftmq.amqp.refusals import Refusal
 from raftmq.cli.exits import CommandError, ExitCode, explain
@@ -33,8 +34,7 @@ TRICKLE_S = 2.0
 def record_of(delivery: Delivery, queue: Declared | None, now_ms: int) -> NewRecord:
     """`queue` None: the topic was not declared as one. A message's time to live begins anew: AMQP does not tell how
     much of it is left. Raises Refusal."""
-    envelope = delivery.envelope
-    envelope.check()
+    envelope = Envelope(delivery.route, delivery.properties)
     (record,) = types_pb2.RecordSet.FromString(written_record(envelope, b"")).records
     return NewRecord(
         delivery.body,

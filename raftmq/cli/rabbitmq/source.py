@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote, urlsplit
 
 from raftmq.amqp import methods
-from raftmq.amqp.envelopes import Envelope, route_of
+from raftmq.amqp.envelopes import route_of
 from raftmq.amqp.methods import BODY, FRAME_END, FRAME_HEAD, HEADER, HEARTBEAT, METHOD
 from raftmq.amqp.refusals import Code, Refusal
 from raftmq.cli.exits import CommandError, ExitCode
@@ -65,7 +65,9 @@ class Address:
 
 class Delivery(NamedTuple):
     tag: int
-    envelope: Envelope
+    route: bytes
+    properties: bytes
+    """Both as they are written, for an `Envelope`."""
     body: bytes
 
 
@@ -103,7 +105,7 @@ class Source:
         self._answers: deque[tuple[str, SimpleNamespace]] = deque()
         self._arrived: list[Delivery] = []
         self._deliver = SimpleNamespace()
-        self._envelope = Envelope(b"", b"")
+        self._properties = b""
         self._body: list[bytes] = []
         self._left = 0
         self._consumer = ""
@@ -219,15 +221,13 @@ class Source:
         if kind == METHOD:
             self._on_method(*methods.decode(payload))
         elif kind == HEADER:
-            route, written = route_of(self._deliver.exchange, self._deliver.key), payload[12:]
-            if (route, written) != (self._envelope.route, self._envelope.written):
-                self._envelope = Envelope(route, written)
-            self._left, self._body = int.from_bytes(payload[4:12], "big"), []
+            self._left, self._properties, self._body = int.from_bytes(payload[4:12], "big"), payload[12:], []
         elif kind == BODY:
             self._body.append(payload)
             self._left -= len(payload)
         if kind in (HEADER, BODY) and not self._left:
-            self._arrived.append(Delivery(self._deliver.tag, self._envelope, b"".join(self._body)))
+            route = route_of(self._deliver.exchange, self._deliver.key)
+            self._arrived.append(Delivery(self._deliver.tag, route, self._properties, b"".join(self._body)))
 
     def _on_method(self, name: str, values: SimpleNamespace) -> None:
         if name == "basic.deliver":
