@@ -262,6 +262,14 @@ async def test_commands_show_declarations_and_properties(cluster: LocalCluster, 
     assert (await command("queue", "receive", "w1_x40_host", "amqp", "--json")).document["amqp"] == peeked["amqp"]
 
 
+async def test_dead_letters_that_wait_for_their_exchange_are_explained(cluster: LocalCluster, command: Command) -> None:
+    async with connected(cluster) as client:
+        await client.declare("jobs", x_dead_letter_exchange="missing")
+        await client.publish("jobs", b"rejected")
+        client.send(Basic.Reject((await client.get("jobs", no_ack=False)).tag, requeue=False))
+    assert "exchange missing has yet to take 1 dead letter" in (await command("explain", "queue", "jobs", "amqp")).out
+
+
 async def test_queues_come_back_whole_from_a_backup(cluster: LocalCluster, command: Command, tmp_path: Path) -> None:
     await imported(command, SHOP)
     async with connected(cluster) as client:

@@ -136,6 +136,10 @@ def explain_queue(group: queue_pb2.DescribeGroupResponse) -> Explanation:
         cause = "nobody takes messages: some are ready, and no worker has any"
         steps = [("start a worker", f"raftmq queue receive {topic} {name}"), *dead_letters]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
+    if parked and settings.dead_letter_exchange and settings.dead_letter_remove:
+        cause = f"exchange {settings.dead_letter_exchange} has yet to take {count(parked, 'dead letter')}"
+        steps = [("see whether it is there, and leads to a queue that has room", "raftmq exchange list")]
+        return Explanation(Level.DEGRADED, cause, evidence, steps + dead_letters)
     if parked:
         cause = f"{count(parked, 'message')} failed too often, and are dead letters now"
         return Explanation(Level.DEGRADED, cause, evidence, dead_letters)
