@@ -103,7 +103,7 @@ async def _emptied(running: LocalCluster) -> bool:
                     await _dismiss(client, group.group)
                     await client.groups.delete(group.group)
             for exchange in await client.exchanges.list():
-                await client.exchanges.delete(exchange.name)
+                await client.exchanges.delete(exchange.name, force=True)
             for quota in await client.admin.list_quotas():
                 await client.admin.delete_quota(quota.client_id)
     except (RaftmqError, SupervisorError) as error:
