@@ -28,6 +28,8 @@ GROUP = "amqp"
 """The queue group by which a topic is a queue."""
 LEASE_MS = 10_000
 """After so long, others get the messages that a node had given to its consumers when it died."""
+MESSAGE_BYTES_MAX = 8 * 1024 * 1024
+"""Of a queue that lasts: the most that a topic takes."""
 AT_ONCE_MS = 1_000
 """What a time to live of 0 means in a queue that lasts and has a consumer: the message has to reach the disks first."""
 DEFAULT_EXCHANGE = "amq.default"

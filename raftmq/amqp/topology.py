@@ -16,7 +16,15 @@ from typing import Any
 
 from raftmq.access.rules import Resource
 from raftmq.amqp import declarations, session
-from raftmq.amqp.declarations import BUILT_IN, DEFAULT_EXCHANGE, GROUP, Declared, exchange_of, own_name
+from raftmq.amqp.declarations import (
+    BUILT_IN,
+    DEFAULT_EXCHANGE,
+    GROUP,
+    MESSAGE_BYTES_MAX,
+    Declared,
+    exchange_of,
+    own_name,
+)
 from raftmq.amqp.directory import Directory, binding_text
 from raftmq.amqp.fields import Table
 from raftmq.amqp.leased_queue import LeasedQueue
@@ -34,8 +42,6 @@ from raftmq.errors import AlreadyExists, NotFound, RaftmqError, UnknownBinding, 
 from raftmq.metadata.exchanges import Binding, ExchangeRecord, check_binding
 from raftmq.v1 import admin_pb2, exchanges_pb2
 
-MESSAGE_BYTES_MAX = 8 * 1024 * 1024
-"""The most that a topic takes."""
 _RESERVED = "amq."
 
 

@@ -13,9 +13,8 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, cast
 
-from raftmq.amqp.declarations import GROUP, Declared, expect_same, from_label, group_settings
+from raftmq.amqp.declarations import GROUP, MESSAGE_BYTES_MAX, Declared, expect_same, from_label, group_settings
 from raftmq.amqp.refusals import Refusal
-from raftmq.amqp.topology import MESSAGE_BYTES_MAX
 from raftmq.cli.rabbitmq.plan import LOOSE, Exchange, Plan, Queue, Remarks
 from raftmq.cli.rabbitmq.policies import ALTERNATE
 from raftmq.client import Client
