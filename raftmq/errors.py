@@ -116,6 +116,12 @@ class UnknownOperation(NotFound):
     reason = "UNKNOWN_OPERATION"
 
 
+class UnknownPlan(NotFound):
+    """No plan of the caller has this id: it has expired, or the node that made it has started again."""
+
+    reason = "UNKNOWN_PLAN"
+
+
 class UnknownQueueGroup(NotFound):
     """The topic has no queue group of that name. Only Receive and SetGroup create queue groups."""
 
@@ -302,6 +308,13 @@ class UnexpectedVersion(_Refused):
     """The topic or queue group was changed since the caller read it; metadata has the present ``version``."""
 
     reason = "UNEXPECTED_VERSION"
+    code = "ABORTED"
+
+
+class PlanOutdated(_Refused):
+    """What a plan says does not hold any more. Nothing was changed."""
+
+    reason = "PLAN_OUTDATED"
     code = "ABORTED"
 
 

@@ -201,6 +201,10 @@ class Schema(Generic[SettingsT]):
             found[option.name] = option.parse(text)
         return found
 
+    def words(self, values: Mapping[str, Value]) -> list[str]:
+        """Write `values`, keyed by the settings' names, as `parse` reads them."""
+        return [f"{name}={self[name].text(value)}" for name, value in values.items()]
+
     def check(self, settings: SettingsT, prefix: str = "") -> None:
         """Raises InvalidArgument for the first setting that is beyond its limits. `prefix`: what precedes the field's
         path in the request."""

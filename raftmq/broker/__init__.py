@@ -24,8 +24,11 @@ from raftmq.broker.group_admin import GroupAdminService
 from raftmq.broker.groups import GroupService
 from raftmq.broker.methods import MethodHandler, StreamHandler
 from raftmq.broker.monitoring.activity import Activity
+from raftmq.broker.monitoring.letters import LetterMethods
+from raftmq.broker.monitoring.searching import SearchMethods
 from raftmq.broker.monitoring.service import MonitoringService
 from raftmq.broker.operations import BackupService, OperationService
+from raftmq.broker.plans.service import PlanService
 from raftmq.broker.poll import PollMethod
 from raftmq.broker.queues.admin import QueueAdminMethods
 from raftmq.broker.queues.groups import QueueGroupMethods
@@ -87,6 +90,9 @@ def assemble(
         **PollMethod(view, calls, rng).entries(),
         **BackupService(view, copies).entries(),
         **MonitoringService(view, activity, nodes, calls, copies, clock).entries(),
+        **SearchMethods(view, calls).entries(),
+        **LetterMethods(view, calls, queue_groups).entries(),
+        **PlanService(view, nodes, calls).entries(),
         **AccessService(view, authenticator, authorizer, around.security.authorities).entries(),
         **GroupAdminService(view, calls, groups, coordinator, clock).entries(),
         **TransactionService(view, calls, transactions, authorizer).entries(),

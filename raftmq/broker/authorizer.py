@@ -225,6 +225,14 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     ),
     "Monitoring.TraceRecord": (_topic(READ),),
     "Monitoring.SearchRecords": (_topic(READ),),
+    "Monitoring.ScanPartition": (_topic(READ, "search.topic"),),
+    "Monitoring.FindKey": SIGNED_IN,  # it searches each topic as the caller
+    "Monitoring.ListConcerns": _SEE_CLUSTER,
+    "Monitoring.CountDeadLetters": _WORK,
+    "Monitoring.ListMessages": _WORK,
+    "Monitoring.DescribeSettings": (Need(DESCRIBE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
+    "Plans.MakePlan": SIGNED_IN,  # and what the calls of the plan need
+    "Plans.ApplyPlan": SIGNED_IN,
     "Backup.GetLogEnd": _ADMINISTER,
     "Backup.ReadLog": _ADMINISTER,
     "Backup.ReadState": _ADMINISTER,

@@ -119,7 +119,7 @@ class Offsets:
             last_stable_offset=bounds.last_stable_offset,
         )
         if position is not None and (first := max(position, bounds.log_start_offset)) < bounds.high_watermark:
-            fetched = await self._view.host.fetch(partition.group, Offset(first), 1, 1, 0, Sight.ALL)
+            fetched = await self._view.host.fetch(partition.group, Offset(first), 1, 1, 0, Sight.ALL, is_traffic=False)
             for row in fetched.batches[:1]:
                 offsets.position_appended_at.FromMilliseconds(row.wall_ms)
         return offsets
@@ -298,7 +298,7 @@ class _Page:
         return kept, end if more else None
 
 
-API_LEVEL = 11
+API_LEVEL = 12
 """What clients may ask for: `GetServerInfoResponse.api_level` says how it grows, and what each level brought."""
 
 

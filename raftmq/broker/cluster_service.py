@@ -193,7 +193,7 @@ class ClusterService:
     # -- DescribeCluster -------------------------------------------------------------------------------------------
 
     async def describe_cluster(
-        self, _request: cluster_pb2.DescribeClusterRequest, _context: CallContext
+        self, request: cluster_pb2.DescribeClusterRequest, _context: CallContext
     ) -> cluster_pb2.DescribeClusterResponse:
         """As this node sees it: an operator needs an answer most when there is no leader to ask."""
         view = self._view
@@ -211,7 +211,7 @@ class ClusterService:
             nodes=nodes,
             controller_node_id=controller,
             controller_epoch=controller_epoch,
-            topics=view.topics(include_internal=True),
+            topics=() if request.without_topics else view.topics(include_internal=True),
             version=self._version(),
             view=self._own_view(),
             removed_node_ids=removed_nodes(view.cluster.image),

@@ -109,7 +109,7 @@ class FetchMethod:
         for one in fetched.aborted if request.with_aborted else ():
             response.aborted.add(producer_id=one.producer_id, first_offset=one.first_offset)
         if request.plain_records:
-            await _unpack(response, batches, request.offset, max_bytes)
+            await unpack(response, batches, request.offset, max_bytes)
             return response
         tells_gaps, position = request.kafka_batches and not request.with_aborted, int(offset)
         for number, row in enumerate(batches, 1):
@@ -151,7 +151,7 @@ def _add_gap(response: broker_pb2.FetchResponse, position: int, until: int, term
         position += size
 
 
-async def _unpack(response: broker_pb2.FetchResponse, batches: Sequence[BatchRow], offset: int, max_bytes: int) -> None:
+async def unpack(response: broker_pb2.FetchResponse, batches: Sequence[BatchRow], offset: int, max_bytes: int) -> None:
     """The records from `offset` on, one at least, as far as `max_bytes` reach, or up to a batch that is none: what its
     producer has compressed is not looked at before. Raises DataLoss where that comes first, with what follows it."""
     size = 0

@@ -63,6 +63,8 @@ _HINTS: tuple[tuple[type[RaftmqError], str], ...] = (
     (errors.UnknownBinding, "'raftmq exchange list' shows the bindings: name one as it stands there"),
     (errors.Unroutable, "'raftmq exchange trace EXCHANGE --routing-key KEY' shows why"),
     (errors.UnknownOperation, "'raftmq cluster operations' shows them"),
+    (errors.UnknownPlan, "make another one: the same command with --dry-run"),
+    (errors.PlanOutdated, "make another one: the same command with --dry-run"),
     (errors.UnknownNode, "'raftmq cluster status' shows the nodes"),
     (errors.NotEnoughReplicas, _AWAY),
     (errors.MessageTooLarge, "send smaller batches, or raise limits.max_batch_bytes or the topic's max_batch_bytes"),

@@ -118,7 +118,13 @@ def _show_trace(trace: RecordTrace) -> None:
     rows = (
         ("now", event.group, event.detail, "-", "")
         if event.kind == "state"
-        else (_time(event.time_ms, "milliseconds"), event.group or "-", event.kind, event.worker or "-", event.detail)
+        else (
+            "-" if event.time_is_unknown else _time(event.time_ms, "milliseconds"),
+            event.group or "-",
+            event.kind,
+            event.worker or "-",
+            event.detail,
+        )
         for event in trace.events
     )
     output.show(output.table("", ("time", "group", "what", "worker", "detail"), rows))

@@ -11,6 +11,7 @@ import typer
 from rich.console import RenderableType
 
 from raftmq.cli import output
+from raftmq.cli.apply import offer
 from raftmq.cli.positions import check_reached, now_of, start_of
 from raftmq.cli.runtime import JsonOption, PartitionsOption, Target, Work, YesOption, client_command, confirm
 from raftmq.cli.times import moment
@@ -162,11 +163,25 @@ async def reset(
         offsets = await client.groups.reset(
             group, topic, position, shift=shift, partitions=partition or (), metadata=metadata, dry_run=dry_run
         )
+        if dry_run:
+            chosen = {"topic": topic, "partitions": partition}
+            await offer(
+                client, reset_offsets={"group": group, "topic": chosen, "metadata": metadata, **_to(position, shift)}
+            )
     rows = [(f"{topic}/{change.partition}", _or_dash(change.before), change.after) for change in offsets]
     table = output.table("", ("partition", "#before", "#after"), rows)
     output.show_result([asdict(change) for change in offsets], table, as_json=as_json)
     if dry_run and not as_json:
         output.notice("nothing was changed")
+
+
+def _to(position: object, shift: int | None) -> dict[str, object]:
+    """As the API names where offsets are set to."""
+    if isinstance(position, str):
+        return {position: True}
+    return (
+        {"shift": shift} if position is None else {"offset" if isinstance(position, int) else "appended_at": position}
+    )
 
 
 @app.command()

@@ -30,6 +30,7 @@ VERBS = {
     "group": "Consumer groups: list, describe, commit, reset, delete.",
     "queue": "Topics as queues: receive, look at, redrive, settings.",
     "transaction": "Transactions: list, describe, abort.",
+    "apply": "Carry out just what a command with --dry-run has said, or nothing if things have changed since.",
     "quota": "Quotas of clients: set, list, delete.",
     "acl": "What users may do: allow, deny, revoke, grant, list, check.",
     "user": "Users who sign in with a password: add, delete, list.",

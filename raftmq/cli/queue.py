@@ -10,6 +10,7 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output
+from raftmq.cli.apply import offer
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.positions import check_reached, now_of, start_of
 from raftmq.cli.queue_messages import PartitionOption, ack, extend, park, peek, pipe, processed, receive, release, retry
@@ -59,6 +60,9 @@ async def set_group(
         altered = await client.queues.set_group(
             name, group, replace(present, **changes), expected_version=version, validate_only=dry_run
         )
+        if dry_run:
+            change = {"topic": name, "group": group, "settings": QUEUE_GROUP_SETTINGS.words(changes)}
+            await offer(client, **{"alter_queue_group" if known else "create_queue_group": change})
     verb = "would be" if dry_run else "is"
     said = f"group {group} of topic {name} {verb} of version {altered.version}"
     output.show_result(asdict(altered), said, as_json=as_json)
@@ -159,6 +163,11 @@ class DeadLetters:
         if self.offset and self.partition is None:
             raise typer.BadParameter("needs --partition: each has offsets of its own", param_hint="--offset")
 
+    def change(self, topic: str, group: str, maximum: int, **times: datetime | None) -> dict[str, Any]:
+        """As plans take them."""
+        chosen = {"offsets": self.offset, "reason": self.reason or None, "error_contains": self.error_contains, **times}
+        return {"topic": topic, "group": group, "partition": self.partition, "filter": chosen, "max_messages": maximum}
+
 
 MaximumOption = Annotated[int, typer.Option("--max", min=1, max=100_000, help="Of each partition.")]
 
@@ -194,6 +203,8 @@ async def redrive(
             error_contains=letters.error_contains, parked_after=after, parked_before=before, max_messages=maximum,
             rate_per_s=rate_per_s, dry_run=dry_run, timeout_ms=timeout_ms,
         )  # fmt: skip
+        if dry_run and not rate_per_s:  # a plan delivers all at once
+            await offer(client, redrive=letters.change(name, group, maximum, parked_after=after, parked_before=before))
     columns = ("partition", "matched", "redriven", "looping", "remaining")
     rows = [[getattr(result, column) for column in columns] for result in results]
     document = [dict(zip(columns, row, strict=True)) for row in rows]
@@ -224,6 +235,8 @@ def drop(
                 name, group, partition=letters.partition, offsets=letters.offset or [], reason=letters.reason,
                 error_contains=letters.error_contains, max_messages=maximum, dry_run=dry_run,
             )  # fmt: skip
+            if dry_run:
+                await offer(client, drop=letters.change(name, group, maximum))
         rows = [(result.partition, result.matched, result.dropped) for result in results]
         output.show(output.table("", ("#partition", "#matched", "#dropped"), rows))
         _raise_first(result.error for result in results)

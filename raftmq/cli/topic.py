@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -10,6 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from raftmq.cli import output, status
+from raftmq.cli.apply import offer
 from raftmq.cli.cluster import take_snapshot
 from raftmq.cli.consume import json_line
 from raftmq.cli.positions import check_reached, now_of, start_of
@@ -39,6 +41,7 @@ async def search(
     target: Target,
     name: TopicArgument,
     text: Annotated[str, typer.Argument(metavar="TEXT", help="A part of the key, the value or a header's value.")] = "",
+    key: Annotated[str | None, typer.Option(help="Only records with just this key; its partition first.")] = None,
     partition: PartitionsOption = None,
     newest: Annotated[
         int, typer.Option(min=1, max=100_000, help="Of each partition, how many are looked at.")
@@ -49,7 +52,12 @@ async def search(
     look, and send only what they find."""
     async with target.look_up() as client:
         found = await client.monitoring.search_records(
-            name, text, partitions=partition or (), newest=newest, limit=limit
+            name,
+            text,
+            key=None if key is None else os.fsencode(key),
+            partitions=partition or (),
+            newest=newest,
+            limit=limit,
         )
     for record in found.records:
         sys.stdout.buffer.write(json_line(record))
@@ -110,6 +118,9 @@ async def alter(
         topic = await client.admin.alter_topic(
             name, partitions=partitions, expected_version=if_version, validate_only=dry_run, **changes
         )
+        if dry_run:
+            words = TOPIC_SETTINGS.words(changes)
+            await offer(client, alter_topic={"name": name, "partitions": partitions, "settings": words})
     done = "would be" if dry_run else "altered"
     output.show_result(asdict(topic), f"{done} {_summary(topic)}", as_json=as_json)
     if len(topic.partitions) > len(before.partitions) and not as_json:

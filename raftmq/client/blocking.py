@@ -450,7 +450,7 @@ class BlockingClient(WithTables):
         self.sync = WaitingParts(client, self._thread)
         """Topics, nodes, exchanges, groups, queues and users: ``client.sync.admin.create_topic("orders")`` waits for
         its result, as do all methods of ``sync.cluster``, ``exchanges``, ``groups``, ``monitoring``, ``queues``,
-        ``transactions`` and ``users``."""
+        ``plans``, ``transactions`` and ``users``."""
         self.admin = named(client.admin, "admin")
         """As in the asynchronous client: its methods return coroutines, which do nothing until they are passed to
         `run`. The same holds for the four attributes below."""

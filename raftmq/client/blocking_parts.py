@@ -20,6 +20,7 @@ from raftmq.client.event_loop import LoopThread
 from raftmq.client.exchanges import Exchanges
 from raftmq.client.groups import Groups
 from raftmq.client.monitoring import Monitoring
+from raftmq.client.plans import Plans
 from raftmq.client.queue_admin import Queues
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.tracing import processing
@@ -225,6 +226,13 @@ class BlockingMonitoring(_Part[Monitoring]):
     search_records = waited(Monitoring.search_records)
 
 
+class BlockingPlans(_Part[Plans]):
+    """See `Plans`."""
+
+    make = waited(Plans.make)
+    apply = waited(Plans.apply)
+
+
 class BlockingQueues(_Part[Queues]):
     """See `Queues`."""
 
@@ -271,6 +279,7 @@ class WaitingParts:
         self.exchanges = BlockingExchanges(client.exchanges, thread)
         self.groups = BlockingGroups(client.groups, thread)
         self.monitoring = BlockingMonitoring(client.monitoring, thread)
+        self.plans = BlockingPlans(client.plans, thread)
         self.queues = BlockingQueues(client.queues, thread)
         self.transactions = BlockingTransactions(client.transactions, thread)
         self.users = BlockingUsers(client.users, thread)

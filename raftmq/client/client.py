@@ -22,6 +22,7 @@ from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.groups import GroupOptions, Groups, group_consumer
 from raftmq.client.login import Secret, session_of
 from raftmq.client.monitoring import Monitoring
+from raftmq.client.plans import Plans
 from raftmq.client.producer import Producer
 from raftmq.client.publishing import PublishingClient
 from raftmq.client.queue import QueueWorker, WorkerSettings
@@ -131,6 +132,8 @@ class Client(PublishingClient):
         """Users and their passwords."""
         self.monitoring = Monitoring(self._router)
         """Why something is as it is, and what became of a record."""
+        self.plans = Plans(self._router)
+        """Changes that are said first, and carried out by their id."""
         self.backups = Backups(self._router)
         """Reads of logs and states, for ``raftmq backup``."""
 

@@ -29,6 +29,7 @@ from raftmq.v1 import (
     exchanges_pb2_grpc,
     groups_pb2_grpc,
     monitoring_pb2_grpc,
+    plans_pb2_grpc,
     queue_pb2_grpc,
     transactions_pb2_grpc,
 )
@@ -144,6 +145,7 @@ class NodeChannel:
         self.backup = backup_pb2_grpc.BackupStub(methods)
         self.access = access_pb2_grpc.AccessStub(methods)
         self.monitoring = monitoring_pb2_grpc.MonitoringStub(methods)
+        self.plans = plans_pb2_grpc.PlansStub(methods)
         self.transactions = transactions_pb2_grpc.TransactionsStub(methods)
         self._stream = ProduceStream(self._open_stream, self._translate)
         self._shown_by_stream = self._session.metadata

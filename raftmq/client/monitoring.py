@@ -35,14 +35,16 @@ class Explanation:
 @dataclass(frozen=True, slots=True)
 class RecordEvent:
     kind: str
-    """appended, read, delivered, acknowledged, released, failed, parked, redriven or cancelled; state: how a queue
-    group has the record now."""
+    """appended, read, delivered, acknowledged, released, failed, parked, redriven, cancelled or dropped; state: how
+    a queue group has the record now."""
     time_ms: int
     """In milliseconds since the Unix epoch, by the clock of the partition's leader."""
     group: str
     """The consumer group or queue group; empty: it is about the record itself."""
     worker: str
     detail: str
+    time_is_unknown: bool = False
+    """`time_ms` is only the earliest that it can have been."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,11 +108,14 @@ class Monitoring(ClientPart):
         )
         events = tuple(
             RecordEvent(
-                monitoring_pb2.RecordEventKind.Name(event.kind).removeprefix("RECORD_EVENT_KIND_").lower(),
+                "dropped"
+                if event.dropped
+                else monitoring_pb2.RecordEventKind.Name(event.kind).removeprefix("RECORD_EVENT_KIND_").lower(),
                 event.time.ToMilliseconds(),
                 event.group,
                 event.worker,
                 event.detail,
+                event.time_is_unknown,
             )
             for event in answer.events
         )
@@ -118,12 +123,19 @@ class Monitoring(ClientPart):
         return RecordTrace(events, answer.incomplete_after.ToMilliseconds() if is_partial else None)
 
     async def search_records(
-        self, topic: str, text: str, *, partitions: Sequence[int] = (), newest: int = 10_000, limit: int = 100
+        self,
+        topic: str,
+        text: str = "",
+        *,
+        key: bytes | None = None,
+        partitions: Sequence[int] = (),
+        newest: int = 10_000,
+        limit: int = 100,
     ) -> SearchResult:
-        """Records with `text` in key, value or a header, among the `newest` of each partition. Raises UnknownTopic,
-        UnknownPartition."""
+        """Records with `text` in key, value or a header, and with just this `key` if one is given, among the `newest`
+        of each partition. Raises UnknownTopic, UnknownPartition."""
         request = checked(monitoring_pb2.SearchRecordsRequest)(
-            topic=topic, partitions=partitions, text=text, newest=newest, limit=limit
+            topic=topic, partitions=partitions, text=text, key=key, newest=newest, limit=limit
         )
         answer: monitoring_pb2.SearchRecordsResponse = await self._read(
             lambda node: node.monitoring.SearchRecords, request, TIMEOUT_MS

@@ -38,11 +38,26 @@ class Logins:
         needs_login = self._observed.config.cluster.permissions is not None
         is_known = caller.kind is CallerKind.USER
         cluster = self._observed.config.cluster.cluster
-        fields = {"user": caller.name, "needsLogin": needs_login and not is_known, "cluster": cluster}
+        is_outside = needs_login and not is_known
+        fields = {
+            "user": caller.name,
+            "needsLogin": is_outside,
+            "cluster": cluster,
+            **({} if is_outside else self._nodes()),
+        }
         response = web.json_response(fields, headers=NO_STORE)
         if is_over:
             _forget(response, name, request)
         return response
+
+    def _nodes(self) -> dict[str, object]:
+        """Which node this is, and where the others have their consoles: for when this one falls silent."""
+        config = self._observed.config
+        others = [node for node in config.cluster.nodes if node.id != config.node_id]
+        return {
+            "node": config.node_id,
+            "others": [{"node": one.id, "host": one.host, "port": one.http_port} for one in others],
+        }
 
     async def login(self, request: web.Request) -> web.Response:
         name, authenticator = self._cookie(request), self._gateway.calls().authenticator

@@ -134,7 +134,7 @@ class RecordHandlers:
         by_log = has_time_of_append(found.settings.kafka_settings)
 
         async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
-            return (await self._view.host.fetch(group, offset, max_bytes, 1, 0, Sight.ALL)).batches
+            return (await self._view.host.fetch(group, offset, max_bytes, 1, 0, Sight.ALL, is_traffic=False)).batches
 
         start, end = Offset(bounds.log_start_offset), Offset(bounds.high_watermark)
         try:

@@ -137,11 +137,16 @@ class PartitionReader:
         min_bytes: int,
         max_wait_ms: int,
         sight: Sight = Sight.COMMITTED,
+        is_traffic: bool = True,
     ) -> Fetched:
-        """Batches from `offset` on, at least one if it is visible within `max_wait_ms`; else none."""
+        """Batches from `offset` on, at least one if it is visible within `max_wait_ms`; else none. `is_traffic`: they
+        are for a client, and count as records out; not so what the node only looks at."""
         deadline = Tick(self._clock.tick() + max_wait_ms)
         await until_serving(self.replicas, self._clock, group_id, Tick(max(deadline, self._clock.tick() + 1000)))
-        return await self._gather(self._led, group_id, offset, max_bytes, min_bytes, deadline, sight)
+        fetched = await self._gather(self._led, group_id, offset, max_bytes, min_bytes, deadline, sight)
+        if is_traffic:
+            self.traffic.read(group_id, fetched.batches)
+        return fetched
 
     async def fetch_replica(
         self,
@@ -164,7 +169,9 @@ class PartitionReader:
             await self._visible(group, Offset(least - 1), max(max_wait_ms, BEHIND_MS), stable=False)
         if least > self._followed(group_id).machine.next_offset:
             raise NotReady(f"this replica's high watermark is {group.machine.next_offset}, below {least}")
-        return await self._gather(self._followed, group_id, offset, max_bytes, min_bytes, deadline, sight)
+        fetched = await self._gather(self._followed, group_id, offset, max_bytes, min_bytes, deadline, sight)
+        self.traffic.read(group_id, fetched.batches)
+        return fetched
 
     def follows(self, group_id: GroupId) -> bool:
         """This node holds a replica that follows a leader, and is in sync by that leader's last notice."""
@@ -224,9 +231,7 @@ class PartitionReader:
                 break
         group = hold(group_id)
         by_beginning = sorted(aborted, key=attrgetter("first_offset"))
-        fetched = Fetched(batches, self._bounds(group), offset, by_beginning)
-        self.traffic.read(group_id, batches)
-        return fetched
+        return Fetched(batches, self._bounds(group), offset, by_beginning)
 
     async def _readable(self, group: Replica, offset: Offset) -> None:
         """Raises OffsetOutOfRange, with both bounds.

@@ -51,6 +51,16 @@ class Health:
 
 
 @frozen
+class Finding:
+    """One of the reasons, and what it is about."""
+
+    text: str
+    node: int = 0
+    topic: str = ""
+    is_urgent: bool = False
+
+
+@frozen
 class Snapshot:
     """What the nodes of a cluster answered at one moment.
 
@@ -132,7 +142,7 @@ def unready(node: ClusterNodeDescription, process: ServerDescription) -> tuple[s
 def health(snapshot: Snapshot) -> Health:
     cluster = snapshot.cluster
     partitions = snapshot.partitions
-    fatal, lesser = list(_fatal(snapshot)), list(_lesser(snapshot))
+    fatal, lesser = list(_fatal(snapshot)), [finding.text for finding in _lesser(snapshot)]
     if fatal:
         return Health(Level.UNAVAILABLE, tuple(fatal + lesser))
     if lesser:
@@ -142,6 +152,11 @@ def health(snapshot: Snapshot) -> Health:
         f"{count(len(partitions), 'partition')} led and in sync" if partitions else "no topics yet",
     )
     return Health(Level.HEALTHY, reasons)
+
+
+def findings(snapshot: Snapshot) -> list[Finding]:
+    """The reasons of ``health``, where the cluster is not healthy."""
+    return [*(Finding(text, is_urgent=True) for text in _fatal(snapshot)), *_lesser(snapshot)]
 
 
 def _fatal(snapshot: Snapshot) -> Iterator[str]:
@@ -174,23 +189,24 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
     return "the controller has no leader: an election is under way"
 
 
-def _lesser(snapshot: Snapshot) -> Iterator[str]:
+def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
     cluster, away = snapshot.cluster, snapshot.away
     if away:
-        yield f"{name_nodes(away)} away"
-    yield from _links(snapshot)
+        yield Finding(f"{name_nodes(away)} away", away[0], is_urgent=True)
+    yield from (Finding(text, is_urgent=True) for text in _links(snapshot))
     for node, why in snapshot.silent.items():
         if node not in away:
-            yield f"node {node} runs and does not answer" + (f": {why}" if why else "")
+            yield Finding(f"node {node} runs and does not answer" + (f": {why}" if why else ""), node, is_urgent=True)
     yield from _outside(snapshot)
     yield from _expiring(snapshot)
     yield from _restrained(snapshot)
     short = [n.info.node_id for n in cluster.nodes if n.disk in ("low", "full")]
     if short:
-        yield f"little room on the disk of node {numbers(short, ', ')}: no records are taken there"
+        text = f"little room on the disk of node {numbers(short, ', ')}: no records are taken there"
+        yield Finding(text, short[0], is_urgent=True)
     for node, view in sorted(snapshot.views.items()):
         if view.slow_sync_ms:
-            yield f"the disk of node {node} is slow: a sync takes {view.slow_sync_ms / 1000:.1f} s"
+            yield Finding(f"the disk of node {node} is slow: a sync takes {view.slow_sync_ms / 1000:.1f} s", node)
     yield from _clocks(snapshot)
     behind = [
         (topic, described)
@@ -200,13 +216,13 @@ def _lesser(snapshot: Snapshot) -> Iterator[str]:
     if behind:
         on = sorted({node for _, described in behind for node in set(described.replicas) - set(described.in_sync)})
         out = f"with a replica out of sync on {name_nodes(on)}"
-        yield f"{count(len(behind), 'partition')} {out}: {name_partitions(behind)}"
+        yield Finding(f"{count(len(behind), 'partition')} {out}: {name_partitions(behind)}")
     suspect = sorted(
         {node for node, replicas in snapshot.replicas.items() for r in replicas or () if r.suspect}
         | {node for node, view in snapshot.views.items() if view.suspect}
     )
     if suspect:
-        yield f"suspect (may have lost synced data): node {numbers(suspect, ', ')}"
+        yield Finding(f"suspect (may have lost synced data): node {numbers(suspect, ', ')}", suspect[0])
 
 
 def _links(snapshot: Snapshot) -> Iterator[str]:
@@ -227,7 +243,7 @@ def _links(snapshot: Snapshot) -> Iterator[str]:
         lost = {pair for pair in lost if node not in pair}
 
 
-def _expiring(snapshot: Snapshot) -> Iterator[str]:
+def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
     """Report certificates that end within `EXPIRES_SOON`: after its end, no client or node can connect to the node."""
     for node, view in sorted(snapshot.views.items()):
         if view.certificate_expires is None or view.certificate_expires - snapshot.taken >= EXPIRES_SOON:
@@ -235,19 +251,21 @@ def _expiring(snapshot: Snapshot) -> Iterator[str]:
         left = view.certificate_expires - snapshot.taken
         left_ms = left // timedelta(milliseconds=1)
         when = f"ends in {duration(left_ms)}" if left_ms > 0 else "has ended: nobody can connect anew"
-        yield f"the certificate of node {node} {when}. 'raftmq certs renew' makes new ones"
+        text = f"the certificate of node {node} {when}. 'raftmq certs renew' makes new ones"
+        yield Finding(text, node, is_urgent=left < timedelta(days=1))
 
 
-def _clocks(snapshot: Snapshot) -> Iterator[str]:
+def _clocks(snapshot: Snapshot) -> Iterator[Finding]:
     """Report nodes whose clock differs from those of the others."""
     clocks = {node: view.time_ms for node, view in sorted(snapshot.views.items()) if view.time_ms}
     middle = median_low(clocks.values()) if clocks else 0
     for node, time_ms in clocks.items():
         if abs(time_ms - middle) >= CLOCKS_APART_MS:
             way = "ahead" if time_ms > middle else "behind"
-            yield (
+            yield Finding(
                 f"the clock of node {node} is {duration(abs(time_ms - middle))} {way} of the others': see to the time "
-                "service of its machine"
+                "service of its machine",
+                node,
             )
 
 
@@ -259,26 +277,27 @@ def duration(milliseconds: int) -> str:
     return f"{milliseconds // 1000} s"
 
 
-def _outside(snapshot: Snapshot) -> Iterator[str]:
+def _outside(snapshot: Snapshot) -> Iterator[Finding]:
     """Report nodes that answer, but are not ready, not registered with the controller, or fenced."""
     known = {node.info.node_id: node.info for node in snapshot.cluster.nodes}
     cut = {node for pair in snapshot.lost for node in pair}
     for node, unready in sorted(snapshot.unready.items()):
         # `_fatal` reports a missing controller, from the answers of all nodes: this node's view of that is left out.
         reasons = [why for why in unready if not why.startswith("controller:")]
-        yield from (f"node {node}: {why}" for why in reasons)
+        yield from (Finding(f"node {node}: {why}", node) for why in reasons)
         if node not in known and not reasons:
-            yield f"node {node} runs, and has yet to register with the controller"
+            yield Finding(f"node {node} runs, and has yet to register with the controller", node)
     for node, info in known.items():
         if info.fenced and node not in snapshot.silent and node not in cut:
-            yield f"node {node} fenced: the controller has not heard it for a while"
+            yield Finding(f"node {node} fenced: the controller has not heard it for a while", node)
 
 
-def _restrained(snapshot: Snapshot) -> Iterator[str]:
+def _restrained(snapshot: Snapshot) -> Iterator[Finding]:
     for view in snapshot.views.values():
         for restraint in view.restraints:
             whose = f"producers of {restraint.topic}" if restraint.topic else "producers"
-            yield f"{whose} {'are' if restraint.refuses else 'may soon be'} held back: {restraint.cause}"
+            text = f"{whose} {'are' if restraint.refuses else 'may soon be'} held back: {restraint.cause}"
+            yield Finding(text, topic=restraint.topic, is_urgent=restraint.refuses)
 
 
 def openness(snapshot: Snapshot) -> list[str]:
@@ -317,4 +336,4 @@ def name_partitions(partitions: Sequence[tuple[TopicDescription, PartitionDescri
 
 
 def count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'' if number == 1 else 's'}"
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

@@ -1329,6 +1329,7 @@ class GetServerInfoResponse(_message.Message):
     9: DeleteRecords, more partitions by AlterTopic, `ResponseHeader.topic_partitions`,
     `CommitOffsetsRequest.rewind`, DropParked, the service Monitoring. 10: Balance, `Operation.plan`, Logout.
     11: the service Transactions, `transaction` of requests, `isolation` of reads, topics that keep the newest of each key.
+    12: the service Plans; ListConcerns, FindKey and what else the console asks of Monitoring.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

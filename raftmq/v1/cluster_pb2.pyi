@@ -101,18 +101,22 @@ class DescribeClusterRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODE_ID_FIELD_NUMBER: _builtins.int
+    WITHOUT_TOPICS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     """Whose view is wanted: the node that is asked hands the call on to this one, where it can reach it. 0: its own. A node
     that is too old to hand it on answers for itself: ResponseHeader.node_id says who it was.
     """
+    without_topics: _builtins.bool
+    """Leave `topics` out of the answer."""
     def __init__(
         self,
         *,
         node_id: _builtins.int = ...,
+        without_topics: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id", "without_topics", b"without_topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

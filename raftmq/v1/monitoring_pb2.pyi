@@ -10,6 +10,7 @@ from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from raftmq.v1 import queue_pb2 as _queue_pb2
 from raftmq.v1 import types_pb2 as _types_pb2
 import builtins as _builtins
 import sys
@@ -70,6 +71,40 @@ then the most waiting messages first.
 """
 Global___ActivityOrder: _TypeAlias = ActivityOrder  # noqa: Y015
 
+class _GroupProgress:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _GroupProgressEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_GroupProgress.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    GROUP_PROGRESS_UNSPECIFIED: _GroupProgress.ValueType  # 0
+    """The node that coordinates it is too old to tell."""
+    GROUP_PROGRESS_IDLE: _GroupProgress.ValueType  # 1
+    """No members, and nothing to read."""
+    GROUP_PROGRESS_KEEPS_UP: _GroupProgress.ValueType  # 2
+    GROUP_PROGRESS_SLOW: _GroupProgress.ValueType  # 3
+    """It commits, and records have waited for more than ten seconds."""
+    GROUP_PROGRESS_ABANDONED: _GroupProgress.ValueType  # 4
+    """No members, and records wait."""
+    GROUP_PROGRESS_STUCK: _GroupProgress.ValueType  # 5
+    """It has members, records wait, and in a partition it has committed nothing for long."""
+
+class GroupProgress(_GroupProgress, metaclass=_GroupProgressEnumTypeWrapper):
+    """How a consumer group gets on, from the best to the worst."""
+
+GROUP_PROGRESS_UNSPECIFIED: GroupProgress.ValueType  # 0
+"""The node that coordinates it is too old to tell."""
+GROUP_PROGRESS_IDLE: GroupProgress.ValueType  # 1
+"""No members, and nothing to read."""
+GROUP_PROGRESS_KEEPS_UP: GroupProgress.ValueType  # 2
+GROUP_PROGRESS_SLOW: GroupProgress.ValueType  # 3
+"""It commits, and records have waited for more than ten seconds."""
+GROUP_PROGRESS_ABANDONED: GroupProgress.ValueType  # 4
+"""No members, and records wait."""
+GROUP_PROGRESS_STUCK: GroupProgress.ValueType  # 5
+"""It has members, records wait, and in a partition it has committed nothing for long."""
+Global___GroupProgress: _TypeAlias = GroupProgress  # noqa: Y015
+
 class _RecordEventKind:
     ValueType = _typing.NewType("ValueType", _builtins.int)
     V: _TypeAlias = ValueType  # noqa: Y015
@@ -108,6 +143,51 @@ RECORD_EVENT_KIND_CANCELLED: RecordEventKind.ValueType  # 9
 RECORD_EVENT_KIND_STATE: RecordEventKind.ValueType  # 10
 """How it is now: ready, waiting, leased, delayed, parked or done."""
 Global___RecordEventKind: _TypeAlias = RecordEventKind  # noqa: Y015
+
+class _Urgency:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _UrgencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Urgency.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    URGENCY_UNSPECIFIED: _Urgency.ValueType  # 0
+    URGENCY_NOW: _Urgency.ValueType  # 1
+    """Something does not work, or gets worse."""
+    URGENCY_SOON: _Urgency.ValueType  # 2
+
+class Urgency(_Urgency, metaclass=_UrgencyEnumTypeWrapper): ...
+
+URGENCY_UNSPECIFIED: Urgency.ValueType  # 0
+URGENCY_NOW: Urgency.ValueType  # 1
+"""Something does not work, or gets worse."""
+URGENCY_SOON: Urgency.ValueType  # 2
+Global___Urgency: _TypeAlias = Urgency  # noqa: Y015
+
+class _Remedy:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _RemedyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Remedy.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    REMEDY_UNSPECIFIED: _Remedy.ValueType  # 0
+    """Its explanation has the steps."""
+    REMEDY_RESUME: _Remedy.ValueType  # 1
+    """The setting `paused=false` of the queue group."""
+    REMEDY_CLOSE_BREAKER: _Remedy.ValueType  # 2
+    REMEDY_REDRIVE: _Remedy.ValueType  # 3
+    REMEDY_ABORT_TRANSACTION: _Remedy.ValueType  # 4
+
+class Remedy(_Remedy, metaclass=_RemedyEnumTypeWrapper):
+    """What mends a concern, where one change does."""
+
+REMEDY_UNSPECIFIED: Remedy.ValueType  # 0
+"""Its explanation has the steps."""
+REMEDY_RESUME: Remedy.ValueType  # 1
+"""The setting `paused=false` of the queue group."""
+REMEDY_CLOSE_BREAKER: Remedy.ValueType  # 2
+REMEDY_REDRIVE: Remedy.ValueType  # 3
+REMEDY_ABORT_TRANSACTION: Remedy.ValueType  # 4
+Global___Remedy: _TypeAlias = Remedy  # noqa: Y015
 
 @_typing.final
 class GetOverviewRequest(_message.Message):
@@ -398,6 +478,8 @@ class ListTopicActivityRequest(_message.Message):
     SKIP_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
+    SORT_BY_FIELD_NUMBER: _builtins.int
+    DESCENDING_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     name_contains: _builtins.str
     """Only topics with this in their name, in whichever letter case."""
@@ -406,6 +488,9 @@ class ListTopicActivityRequest(_message.Message):
     """Leave out the first ones."""
     limit: _builtins.int
     """0: 100. At most 1,000."""
+    sort_by: _builtins.str
+    """In place of `order`: by this field of the rows, such as "records"; rows that are equal in it, by name."""
+    descending: _builtins.bool
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only these; empty: all."""
@@ -419,10 +504,12 @@ class ListTopicActivityRequest(_message.Message):
         skip: _builtins.int = ...,
         limit: _builtins.int = ...,
         topics: _abc.Iterable[_builtins.str] | None = ...,
+        sort_by: _builtins.str = ...,
+        descending: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "name_contains", b"name_contains", "node_id", b"node_id", "order", b"order", "skip", b"skip", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descending", b"descending", "limit", b"limit", "name_contains", b"name_contains", "node_id", b"node_id", "order", b"order", "skip", b"skip", "sort_by", b"sort_by", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -445,6 +532,9 @@ class TopicActivity(_message.Message):
     SLOWEST_GROUP_FIELD_NUMBER: _builtins.int
     LAG_FIELD_NUMBER: _builtins.int
     LAG_TIME_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_FIELD_NUMBER: _builtins.int
+    COUNTED_PARTITIONS_FIELD_NUMBER: _builtins.int
+    DECLARED_NAME_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partitions: _builtins.int
     replication_factor: _builtins.int
@@ -460,6 +550,12 @@ class TopicActivity(_message.Message):
     slowest_group: _builtins.str
     """The consumer group that is furthest behind; empty: none is."""
     lag: _builtins.int
+    stored_bytes: _builtins.int
+    """Of one copy of its logs."""
+    counted_partitions: _builtins.int
+    """Partitions whose leaders have answered: with fewer than `partitions`, the numbers above are those of a part."""
+    declared_name: _builtins.str
+    """The name by which RabbitMQ's clients know it as a queue; empty: they do not."""
     @_builtins.property
     def lag_time(self) -> _duration_pb2.Duration: ...
     def __init__(
@@ -478,10 +574,13 @@ class TopicActivity(_message.Message):
         slowest_group: _builtins.str = ...,
         lag: _builtins.int = ...,
         lag_time: _duration_pb2.Duration | None = ...,
+        stored_bytes: _builtins.int = ...,
+        counted_partitions: _builtins.int = ...,
+        declared_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lag_time", b"lag_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_in_per_s", b"bytes_in_per_s", "bytes_out_per_s", b"bytes_out_per_s", "lag", b"lag", "lag_time", b"lag_time", "leaderless", b"leaderless", "partitions", b"partitions", "records", b"records", "records_in_per_s", b"records_in_per_s", "records_out_per_s", b"records_out_per_s", "replication_factor", b"replication_factor", "slowest_group", b"slowest_group", "topic", b"topic", "under_replicated", b"under_replicated"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_in_per_s", b"bytes_in_per_s", "bytes_out_per_s", b"bytes_out_per_s", "counted_partitions", b"counted_partitions", "declared_name", b"declared_name", "lag", b"lag", "lag_time", b"lag_time", "leaderless", b"leaderless", "partitions", b"partitions", "records", b"records", "records_in_per_s", b"records_in_per_s", "records_out_per_s", b"records_out_per_s", "replication_factor", b"replication_factor", "slowest_group", b"slowest_group", "stored_bytes", b"stored_bytes", "topic", b"topic", "under_replicated", b"under_replicated"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -494,22 +593,28 @@ class ListTopicActivityResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     TOPICS_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
+    SILENT_NODE_IDS_FIELD_NUMBER: _builtins.int
     total: _builtins.int
     """That the request chose, `skip` and `limit` aside."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def topics(self) -> _containers.RepeatedCompositeFieldContainer[Global___TopicActivity]: ...
+    @_builtins.property
+    def silent_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Nodes that did not answer: what they alone know is missing."""
+
     def __init__(
         self,
         *,
         header: _types_pb2.ResponseHeader | None = ...,
         topics: _abc.Iterable[Global___TopicActivity] | None = ...,
         total: _builtins.int = ...,
+        silent_node_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "topics", b"topics", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "silent_node_ids", b"silent_node_ids", "topics", b"topics", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -524,12 +629,19 @@ class ListGroupActivityRequest(_message.Message):
     ORDER_FIELD_NUMBER: _builtins.int
     SKIP_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    SORT_BY_FIELD_NUMBER: _builtins.int
+    DESCENDING_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     name_contains: _builtins.str
     """As in ListTopicActivityRequest."""
     order: Global___ActivityOrder.ValueType
     skip: _builtins.int
     limit: _builtins.int
+    sort_by: _builtins.str
+    descending: _builtins.bool
+    topic: _builtins.str
+    """Only the groups that read this topic; empty: all."""
     def __init__(
         self,
         *,
@@ -538,10 +650,13 @@ class ListGroupActivityRequest(_message.Message):
         order: Global___ActivityOrder.ValueType = ...,
         skip: _builtins.int = ...,
         limit: _builtins.int = ...,
+        sort_by: _builtins.str = ...,
+        descending: _builtins.bool = ...,
+        topic: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "name_contains", b"name_contains", "node_id", b"node_id", "order", b"order", "skip", b"skip"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descending", b"descending", "limit", b"limit", "name_contains", b"name_contains", "node_id", b"node_id", "order", b"order", "skip", b"skip", "sort_by", b"sort_by", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -556,10 +671,12 @@ class GroupActivity(_message.Message):
     TOPICS_FIELD_NUMBER: _builtins.int
     LAG_FIELD_NUMBER: _builtins.int
     LAG_TIME_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
     group: _builtins.str
     members: _builtins.int
     lag: _builtins.int
     """Records that it has yet to read, as of the last seconds, and since when the oldest of them waits."""
+    progress: Global___GroupProgress.ValueType
     @_builtins.property
     def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -572,10 +689,11 @@ class GroupActivity(_message.Message):
         topics: _abc.Iterable[_builtins.str] | None = ...,
         lag: _builtins.int = ...,
         lag_time: _duration_pb2.Duration | None = ...,
+        progress: Global___GroupProgress.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["lag_time", b"lag_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "lag", b"lag", "lag_time", b"lag_time", "members", b"members", "topics", b"topics"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "lag", b"lag", "lag_time", b"lag_time", "members", b"members", "progress", b"progress", "topics", b"topics"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -588,21 +706,27 @@ class ListGroupActivityResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     GROUPS_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
+    SILENT_NODE_IDS_FIELD_NUMBER: _builtins.int
     total: _builtins.int
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupActivity]: ...
+    @_builtins.property
+    def silent_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in ListTopicActivityResponse."""
+
     def __init__(
         self,
         *,
         header: _types_pb2.ResponseHeader | None = ...,
         groups: _abc.Iterable[Global___GroupActivity] | None = ...,
         total: _builtins.int = ...,
+        silent_node_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "header", b"header", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "header", b"header", "silent_node_ids", b"silent_node_ids", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -617,12 +741,20 @@ class ListQueueActivityRequest(_message.Message):
     ORDER_FIELD_NUMBER: _builtins.int
     SKIP_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    SORT_BY_FIELD_NUMBER: _builtins.int
+    DESCENDING_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
     node_id: _builtins.int
     name_contains: _builtins.str
     """As in ListTopicActivityRequest; a part of the topic's or the group's name."""
     order: Global___ActivityOrder.ValueType
     skip: _builtins.int
     limit: _builtins.int
+    sort_by: _builtins.str
+    """"ready" counts those that are unseen, too."""
+    descending: _builtins.bool
+    topic: _builtins.str
+    """Only the groups of this topic; empty: of all."""
     def __init__(
         self,
         *,
@@ -631,10 +763,13 @@ class ListQueueActivityRequest(_message.Message):
         order: Global___ActivityOrder.ValueType = ...,
         skip: _builtins.int = ...,
         limit: _builtins.int = ...,
+        sort_by: _builtins.str = ...,
+        descending: _builtins.bool = ...,
+        topic: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "name_contains", b"name_contains", "node_id", b"node_id", "order", b"order", "skip", b"skip"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["descending", b"descending", "limit", b"limit", "name_contains", b"name_contains", "node_id", b"node_id", "order", b"order", "skip", b"skip", "sort_by", b"sort_by", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -656,6 +791,9 @@ class QueueActivity(_message.Message):
     UNSEEN_FIELD_NUMBER: _builtins.int
     PAUSED_FIELD_NUMBER: _builtins.int
     OPEN_BREAKERS_FIELD_NUMBER: _builtins.int
+    PARKED_LATELY_FIELD_NUMBER: _builtins.int
+    DECLARED_NAME_FIELD_NUMBER: _builtins.int
+    UNATTENDED_FOR_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     ready: _builtins.int
@@ -667,6 +805,14 @@ class QueueActivity(_message.Message):
     paused: _builtins.bool
     open_breakers: _builtins.int
     """Partitions whose circuit breaker is open."""
+    parked_lately: _builtins.int
+    """By so many `parked` has grown within the last ten minutes."""
+    declared_name: _builtins.str
+    """As in TopicActivity."""
+    @_builtins.property
+    def unattended_for(self) -> _duration_pb2.Duration:
+        """Since when messages are ready, no worker has any, and none was done; unset: it is not so."""
+
     def __init__(
         self,
         *,
@@ -680,10 +826,13 @@ class QueueActivity(_message.Message):
         unseen: _builtins.int = ...,
         paused: _builtins.bool = ...,
         open_breakers: _builtins.int = ...,
+        parked_lately: _builtins.int = ...,
+        declared_name: _builtins.str = ...,
+        unattended_for: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["unattended_for", b"unattended_for"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delayed", b"delayed", "group", b"group", "leased", b"leased", "open_breakers", b"open_breakers", "parked", b"parked", "paused", b"paused", "ready", b"ready", "topic", b"topic", "unseen", b"unseen", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["declared_name", b"declared_name", "delayed", b"delayed", "group", b"group", "leased", b"leased", "open_breakers", b"open_breakers", "parked", b"parked", "parked_lately", b"parked_lately", "paused", b"paused", "ready", b"ready", "topic", b"topic", "unattended_for", b"unattended_for", "unseen", b"unseen", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -696,21 +845,27 @@ class ListQueueActivityResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     QUEUES_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
+    SILENT_NODE_IDS_FIELD_NUMBER: _builtins.int
     total: _builtins.int
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueActivity]: ...
+    @_builtins.property
+    def silent_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """As in ListTopicActivityResponse."""
+
     def __init__(
         self,
         *,
         header: _types_pb2.ResponseHeader | None = ...,
         queues: _abc.Iterable[Global___QueueActivity] | None = ...,
         total: _builtins.int = ...,
+        silent_node_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "queues", b"queues", "total", b"total"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "queues", b"queues", "silent_node_ids", b"silent_node_ids", "total", b"total"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -901,12 +1056,18 @@ class RecordEvent(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     WORKER_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
+    TIME_IS_UNKNOWN_FIELD_NUMBER: _builtins.int
+    DROPPED_FIELD_NUMBER: _builtins.int
     kind: Global___RecordEventKind.ValueType
     group: _builtins.str
     """The consumer group or queue group; empty for the record itself."""
     worker: _builtins.str
     detail: _builtins.str
     """Of what failed, was parked or appended, for people."""
+    time_is_unknown: _builtins.bool
+    """When it happened is not kept: `time` is the earliest that it can have been."""
+    dropped: _builtins.bool
+    """With CANCELLED: it was a dead letter, and was taken out of the group."""
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
         """By the leader's clock."""
@@ -919,10 +1080,12 @@ class RecordEvent(_message.Message):
         group: _builtins.str = ...,
         worker: _builtins.str = ...,
         detail: _builtins.str = ...,
+        time_is_unknown: _builtins.bool = ...,
+        dropped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "group", b"group", "kind", b"kind", "time", b"time", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "dropped", b"dropped", "group", b"group", "kind", b"kind", "time", b"time", "time_is_unknown", b"time_is_unknown", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -969,6 +1132,12 @@ class SearchRecordsRequest(_message.Message):
     TEXT_FIELD_NUMBER: _builtins.int
     NEWEST_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    UNTIL_FIELD_NUMBER: _builtins.int
+    OLDEST_FIRST_FIELD_NUMBER: _builtins.int
+    RANGES_FIELD_NUMBER: _builtins.int
+    PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     text: _builtins.str
     """What key, value or a header's value has in it, as UTF-8. Empty: every record fits."""
@@ -976,9 +1145,27 @@ class SearchRecordsRequest(_message.Message):
     """Of each partition, so many of the newest records are looked at; 0: 10,000. At most 100,000."""
     limit: _builtins.int
     """0: 100. At most 1,000."""
+    key: _builtins.bytes
+    """Only records with just this key. The partition that the key belongs to is looked through first, and the others only if
+    there is none: else they are in `rest`.
+    """
+    oldest_first: _builtins.bool
+    """From the oldest on, not from the newest back."""
+    preview_bytes: _builtins.int
+    """Of keys and values only so many bytes, and no headers; 0: whole records."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Empty: all."""
+
+    @_builtins.property
+    def since(self) -> _timestamp_pb2.Timestamp:
+        """Only those appended then or later, and before `until`."""
+
+    @_builtins.property
+    def until(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def ranges(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetRange]:
+        """In place of `partitions`, `since` and `until`: where to look, each partition once. For the next page: `rest` of the last."""
 
     def __init__(
         self,
@@ -988,14 +1175,52 @@ class SearchRecordsRequest(_message.Message):
         text: _builtins.str = ...,
         newest: _builtins.int = ...,
         limit: _builtins.int = ...,
+        key: _builtins.bytes | None = ...,
+        since: _timestamp_pb2.Timestamp | None = ...,
+        until: _timestamp_pb2.Timestamp | None = ...,
+        oldest_first: _builtins.bool = ...,
+        ranges: _abc.Iterable[Global___OffsetRange] | None = ...,
+        preview_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "key", b"key", "since", b"since", "until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "newest", b"newest", "partitions", b"partitions", "text", b"text", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_key", b"_key", "key", b"key", "limit", b"limit", "newest", b"newest", "oldest_first", b"oldest_first", "partitions", b"partitions", "preview_bytes", b"preview_bytes", "ranges", b"ranges", "since", b"since", "text", b"text", "topic", b"topic", "until", b"until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__key: _TypeAlias = _typing.Literal["key"]  # noqa: Y015
+    _WhichOneofArgType__key: _TypeAlias = _typing.Literal["_key", b"_key"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__key) -> _WhichOneofReturnType__key | None: ...
 
 Global___SearchRecordsRequest: _TypeAlias = SearchRecordsRequest  # noqa: Y015
+
+@_typing.final
+class OffsetRange(_message.Message):
+    """Records of a partition."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    END_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    first: _builtins.int
+    end: _builtins.int
+    """The first one that does not belong to it; unset: up to the end of the partition."""
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        first: _builtins.int = ...,
+        end: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_end", b"_end", "end", b"end"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_end", b"_end", "end", b"end", "first", b"first", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__end: _TypeAlias = _typing.Literal["end"]  # noqa: Y015
+    _WhichOneofArgType__end: _TypeAlias = _typing.Literal["_end", b"_end"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__end) -> _WhichOneofReturnType__end | None: ...
+
+Global___OffsetRange: _TypeAlias = OffsetRange  # noqa: Y015
 
 @_typing.final
 class FoundRecord(_message.Message):
@@ -1003,7 +1228,10 @@ class FoundRecord(_message.Message):
 
     PARTITION_FIELD_NUMBER: _builtins.int
     RECORD_FIELD_NUMBER: _builtins.int
+    VALUE_BYTES_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
+    value_bytes: _builtins.int
+    """Of the whole value."""
     @_builtins.property
     def record(self) -> _types_pb2.StoredRecord: ...
     def __init__(
@@ -1011,10 +1239,11 @@ class FoundRecord(_message.Message):
         *,
         partition: _builtins.int = ...,
         record: _types_pb2.StoredRecord | None = ...,
+        value_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "record", b"record"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["partition", b"partition", "record", b"record", "value_bytes", b"value_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1028,6 +1257,9 @@ class SearchRecordsResponse(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     SEARCHED_FIELD_NUMBER: _builtins.int
     IS_PARTIAL_FIELD_NUMBER: _builtins.int
+    REST_FIELD_NUMBER: _builtins.int
+    SILENT_PARTITIONS_FIELD_NUMBER: _builtins.int
+    COMING_FIELD_NUMBER: _builtins.int
     searched: _builtins.int
     is_partial: _builtins.bool
     """There was not enough time, or there are more than `limit`."""
@@ -1035,7 +1267,19 @@ class SearchRecordsResponse(_message.Message):
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
     def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundRecord]:
-        """The newest first, by the time at which they were appended."""
+        """The newest first, or the oldest, by the time at which they were appended."""
+
+    @_builtins.property
+    def rest(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetRange]:
+        """What was not looked through, or found and left out. Empty: that was all."""
+
+    @_builtins.property
+    def silent_partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Partitions whose leaders did not answer."""
+
+    @_builtins.property
+    def coming(self) -> _containers.RepeatedCompositeFieldContainer[Global___OffsetRange]:
+        """Of each partition, the records that come after this call: as `ranges`, to follow the topic."""
 
     def __init__(
         self,
@@ -1044,11 +1288,777 @@ class SearchRecordsResponse(_message.Message):
         records: _abc.Iterable[Global___FoundRecord] | None = ...,
         searched: _builtins.int = ...,
         is_partial: _builtins.bool = ...,
+        rest: _abc.Iterable[Global___OffsetRange] | None = ...,
+        silent_partitions: _abc.Iterable[_builtins.int] | None = ...,
+        coming: _abc.Iterable[Global___OffsetRange] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "is_partial", b"is_partial", "records", b"records", "searched", b"searched"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["coming", b"coming", "header", b"header", "is_partial", b"is_partial", "records", b"records", "rest", b"rest", "searched", b"searched", "silent_partitions", b"silent_partitions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SearchRecordsResponse: _TypeAlias = SearchRecordsResponse  # noqa: Y015
+
+@_typing.final
+class ScanPartitionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SEARCH_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def search(self) -> Global___SearchRecordsRequest:
+        """With one of `ranges`, which has an end. Its `partitions`, `since` and `until` mean nothing."""
+
+    def __init__(
+        self,
+        *,
+        search: Global___SearchRecordsRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["search", b"search"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["search", b"search"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScanPartitionRequest: _TypeAlias = ScanPartitionRequest  # noqa: Y015
+
+@_typing.final
+class ScanPartitionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    SEARCHED_FIELD_NUMBER: _builtins.int
+    REST_FIELD_NUMBER: _builtins.int
+    searched: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundRecord]:
+        """In the order of the search."""
+
+    @_builtins.property
+    def rest(self) -> Global___OffsetRange:
+        """What lies behind them, in that order; it may be empty."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        records: _abc.Iterable[Global___FoundRecord] | None = ...,
+        searched: _builtins.int = ...,
+        rest: Global___OffsetRange | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "rest", b"rest"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "records", b"records", "rest", b"rest", "searched", b"searched"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ScanPartitionResponse: _TypeAlias = ScanPartitionResponse  # noqa: Y015
+
+@_typing.final
+class FindKeyRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    """Not empty."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindKeyRequest: _TypeAlias = FindKeyRequest  # noqa: Y015
+
+@_typing.final
+class FoundKey(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    NEWEST_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    @_builtins.property
+    def newest(self) -> Global___FoundRecord:
+        """With the first 200 bytes of its value."""
+
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        newest: Global___FoundRecord | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["newest", b"newest"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["newest", b"newest", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FoundKey: _TypeAlias = FoundKey  # noqa: Y015
+
+@_typing.final
+class FindKeyResponse(_message.Message):
+    """Looked at are the newest 10,000 records of the partition that the key belongs to."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
+    TOPICS_SEARCHED_FIELD_NUMBER: _builtins.int
+    TOPICS_LEFT_OUT_FIELD_NUMBER: _builtins.int
+    topics_searched: _builtins.int
+    topics_left_out: _builtins.int
+    """There was no time for them, or their leaders did not answer."""
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def found(self) -> _containers.RepeatedCompositeFieldContainer[Global___FoundKey]:
+        """By topic."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        found: _abc.Iterable[Global___FoundKey] | None = ...,
+        topics_searched: _builtins.int = ...,
+        topics_left_out: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "header", b"header", "topics_left_out", b"topics_left_out", "topics_searched", b"topics_searched"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FindKeyResponse: _TypeAlias = FindKeyResponse  # noqa: Y015
+
+@_typing.final
+class ListConcernsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.int
+    """Set: only the partitions that this node leads, and that lack replicas, in `short`."""
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListConcernsRequest: _TypeAlias = ListConcernsRequest  # noqa: Y015
+
+@_typing.final
+class Concern(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    URGENCY_FIELD_NUMBER: _builtins.int
+    TITLE_FIELD_NUMBER: _builtins.int
+    DETAIL_FIELD_NUMBER: _builtins.int
+    LASTING_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    QUEUE_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    TRANSACTION_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    urgency: Global___Urgency.ValueType
+    title: _builtins.str
+    """What is wrong, in a few words."""
+    detail: _builtins.str
+    """In numbers, and what follows from it."""
+    group: _builtins.str
+    """A consumer group."""
+    node_id: _builtins.int
+    transaction: _builtins.str
+    topic: _builtins.str
+    remedy: Global___Remedy.ValueType
+    @_builtins.property
+    def lasting(self) -> _duration_pb2.Duration:
+        """Unset: not known."""
+
+    @_builtins.property
+    def partition(self) -> Global___PartitionSubject: ...
+    @_builtins.property
+    def queue(self) -> Global___QueueSubject: ...
+    def __init__(
+        self,
+        *,
+        urgency: Global___Urgency.ValueType = ...,
+        title: _builtins.str = ...,
+        detail: _builtins.str = ...,
+        lasting: _duration_pb2.Duration | None = ...,
+        partition: Global___PartitionSubject | None = ...,
+        group: _builtins.str = ...,
+        queue: Global___QueueSubject | None = ...,
+        node_id: _builtins.int = ...,
+        transaction: _builtins.str = ...,
+        topic: _builtins.str = ...,
+        remedy: Global___Remedy.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "lasting", b"lasting", "node_id", b"node_id", "partition", b"partition", "queue", b"queue", "subject", b"subject", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["detail", b"detail", "group", b"group", "lasting", b"lasting", "node_id", b"node_id", "partition", b"partition", "queue", b"queue", "remedy", b"remedy", "subject", b"subject", "title", b"title", "topic", b"topic", "transaction", b"transaction", "urgency", b"urgency"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_subject: _TypeAlias = _typing.Literal["partition", "group", "queue", "node_id", "transaction", "topic"]  # noqa: Y015
+    _WhichOneofArgType_subject: _TypeAlias = _typing.Literal["subject", b"subject"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_subject) -> _WhichOneofReturnType_subject | None: ...
+
+Global___Concern: _TypeAlias = Concern  # noqa: Y015
+
+@_typing.final
+class PartitionCount(_message.Message):
+    """Partitions of one kind of trouble."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    EXAMPLES_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    @_builtins.property
+    def examples(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionSubject]:
+        """The first few."""
+
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        examples: _abc.Iterable[Global___PartitionSubject] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "examples", b"examples"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PartitionCount: _TypeAlias = PartitionCount  # noqa: Y015
+
+@_typing.final
+class ShortPartitions(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    UNWRITABLE_FIELD_NUMBER: _builtins.int
+    UNDER_REPLICATED_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def unwritable(self) -> Global___PartitionCount:
+        """With too few replicas in sync to be written to."""
+
+    @_builtins.property
+    def under_replicated(self) -> Global___PartitionCount:
+        """Others with a replica that is not in sync."""
+
+    def __init__(
+        self,
+        *,
+        unwritable: Global___PartitionCount | None = ...,
+        under_replicated: Global___PartitionCount | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["under_replicated", b"under_replicated", "unwritable", b"unwritable"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["under_replicated", b"under_replicated", "unwritable", b"unwritable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ShortPartitions: _TypeAlias = ShortPartitions  # noqa: Y015
+
+@_typing.final
+class ListConcernsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    CONCERNS_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    NOTICES_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    TOPICS_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
+    SHORT_FIELD_NUMBER: _builtins.int
+    total: _builtins.int
+    topics: _builtins.int
+    partitions: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def concerns(self) -> _containers.RepeatedCompositeFieldContainer[Global___Concern]:
+        """At most 100."""
+
+    @_builtins.property
+    def notices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """As in GetOverviewResponse; the nodes without `usage`."""
+
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeOverview]: ...
+    @_builtins.property
+    def short(self) -> Global___ShortPartitions: ...
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        concerns: _abc.Iterable[Global___Concern] | None = ...,
+        total: _builtins.int = ...,
+        notices: _abc.Iterable[_builtins.str] | None = ...,
+        nodes: _abc.Iterable[Global___NodeOverview] | None = ...,
+        topics: _builtins.int = ...,
+        partitions: _builtins.int = ...,
+        short: Global___ShortPartitions | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "short", b"short"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["concerns", b"concerns", "header", b"header", "nodes", b"nodes", "notices", b"notices", "partitions", b"partitions", "short", b"short", "topics", b"topics", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListConcernsResponse: _TypeAlias = ListConcernsResponse  # noqa: Y015
+
+@_typing.final
+class LetterFilter(_message.Message):
+    """Which dead letters: those for which all of it holds. Unlike in ParkedFilter, an empty text is one to be equal to."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    ERROR_CONTAINS_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    PARKED_AFTER_FIELD_NUMBER: _builtins.int
+    PARKED_BEFORE_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    error: _builtins.str
+    """The last error, all of it."""
+    error_contains: _builtins.str
+    @_builtins.property
+    def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """At most 10,000; only with one partition."""
+
+    @_builtins.property
+    def parked_after(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def parked_before(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str | None = ...,
+        error: _builtins.str | None = ...,
+        error_contains: _builtins.str = ...,
+        offsets: _abc.Iterable[_builtins.int] | None = ...,
+        parked_after: _timestamp_pb2.Timestamp | None = ...,
+        parked_before: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_error", b"_error", "_reason", b"_reason", "error", b"error", "parked_after", b"parked_after", "parked_before", b"parked_before", "reason", b"reason"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_error", b"_error", "_reason", b"_reason", "error", b"error", "error_contains", b"error_contains", "offsets", b"offsets", "parked_after", b"parked_after", "parked_before", b"parked_before", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__error: _TypeAlias = _typing.Literal["error"]  # noqa: Y015
+    _WhichOneofArgType__error: _TypeAlias = _typing.Literal["_error", b"_error"]  # noqa: Y015
+    _WhichOneofReturnType__reason: _TypeAlias = _typing.Literal["reason"]  # noqa: Y015
+    _WhichOneofArgType__reason: _TypeAlias = _typing.Literal["_reason", b"_reason"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__error) -> _WhichOneofReturnType__error | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__reason) -> _WhichOneofReturnType__reason | None: ...
+
+Global___LetterFilter: _TypeAlias = LetterFilter  # noqa: Y015
+
+@_typing.final
+class CountDeadLettersRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    MAX_CHOSEN_FIELD_NUMBER: _builtins.int
+    REDRIVABLE_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    group: _builtins.str
+    partition: _builtins.int
+    """Unset: all partitions."""
+    max_chosen: _builtins.int
+    """Also name the first so many of each partition, in `chosen`. At most 100,000 of all partitions together."""
+    redrivable: _builtins.bool
+    """Choose none that have been redriven as often as the group allows."""
+    @_builtins.property
+    def filter(self) -> Global___LetterFilter: ...
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        group: _builtins.str = ...,
+        partition: _builtins.int | None = ...,
+        filter: Global___LetterFilter | None = ...,
+        max_chosen: _builtins.int = ...,
+        redrivable: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "filter", b"filter", "partition", b"partition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "filter", b"filter", "group", b"group", "max_chosen", b"max_chosen", "partition", b"partition", "redrivable", b"redrivable", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
+    _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__partition) -> _WhichOneofReturnType__partition | None: ...
+
+Global___CountDeadLettersRequest: _TypeAlias = CountDeadLettersRequest  # noqa: Y015
+
+@_typing.final
+class DeadLetterCause(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REASON_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    FIRST_PARKED_FIELD_NUMBER: _builtins.int
+    LAST_PARKED_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    error: _builtins.str
+    count: _builtins.int
+    attempts: _builtins.int
+    """The most that one of them has had."""
+    @_builtins.property
+    def first_parked(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def last_parked(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        reason: _builtins.str = ...,
+        error: _builtins.str = ...,
+        count: _builtins.int = ...,
+        first_parked: _timestamp_pb2.Timestamp | None = ...,
+        last_parked: _timestamp_pb2.Timestamp | None = ...,
+        attempts: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["first_parked", b"first_parked", "last_parked", b"last_parked"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "count", b"count", "error", b"error", "first_parked", b"first_parked", "last_parked", b"last_parked", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeadLetterCause: _TypeAlias = DeadLetterCause  # noqa: Y015
+
+@_typing.final
+class ChosenLetters(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSETS_FIELD_NUMBER: _builtins.int
+    LAST_PARKED_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    @_builtins.property
+    def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Ascending."""
+
+    @_builtins.property
+    def last_parked(self) -> _timestamp_pb2.Timestamp:
+        """When the last of them was parked."""
+
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        offsets: _abc.Iterable[_builtins.int] | None = ...,
+        last_parked: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["last_parked", b"last_parked"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_parked", b"last_parked", "offsets", b"offsets", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ChosenLetters: _TypeAlias = ChosenLetters  # noqa: Y015
+
+@_typing.final
+class CountDeadLettersResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    CAUSES_FIELD_NUMBER: _builtins.int
+    OTHERS_FIELD_NUMBER: _builtins.int
+    LOOPING_FIELD_NUMBER: _builtins.int
+    CHOSEN_FIELD_NUMBER: _builtins.int
+    SILENT_PARTITIONS_FIELD_NUMBER: _builtins.int
+    total: _builtins.int
+    """That the filter chose, of the partitions that answered."""
+    others: _builtins.int
+    """Letters of causes that are left out."""
+    looping: _builtins.int
+    """Letters that have been redriven as often as the group allows."""
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def causes(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeadLetterCause]:
+        """The most frequent first, at most 100."""
+
+    @_builtins.property
+    def chosen(self) -> _containers.RepeatedCompositeFieldContainer[Global___ChosenLetters]: ...
+    @_builtins.property
+    def silent_partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Partitions whose leaders did not answer."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        total: _builtins.int = ...,
+        causes: _abc.Iterable[Global___DeadLetterCause] | None = ...,
+        others: _builtins.int = ...,
+        looping: _builtins.int = ...,
+        chosen: _abc.Iterable[Global___ChosenLetters] | None = ...,
+        silent_partitions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["causes", b"causes", "chosen", b"chosen", "header", b"header", "looping", b"looping", "others", b"others", "silent_partitions", b"silent_partitions", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CountDeadLettersResponse: _TypeAlias = CountDeadLettersResponse  # noqa: Y015
+
+@_typing.final
+class MessagePosition(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    offset: _builtins.int
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        offset: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["offset", b"offset", "partition", b"partition"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MessagePosition: _TypeAlias = MessagePosition  # noqa: Y015
+
+@_typing.final
+class ListMessagesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TOPIC_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    PARTITION_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    FILTER_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    PREVIEW_BYTES_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
+    group: _builtins.str
+    partition: _builtins.int
+    """Unset: all partitions, one after the other."""
+    state: _queue_pb2.MessageState.ValueType
+    """Required."""
+    limit: _builtins.int
+    """0: 100. At most 1,000, and about a MiB."""
+    preview_bytes: _builtins.int
+    """As in SearchRecordsRequest."""
+    @_builtins.property
+    def filter(self) -> Global___LetterFilter:
+        """Of parked messages."""
+
+    @_builtins.property
+    def start(self) -> Global___MessagePosition:
+        """From here on: `next` of the page before."""
+
+    def __init__(
+        self,
+        *,
+        topic: _builtins.str = ...,
+        group: _builtins.str = ...,
+        partition: _builtins.int | None = ...,
+        state: _queue_pb2.MessageState.ValueType = ...,
+        filter: Global___LetterFilter | None = ...,
+        start: Global___MessagePosition | None = ...,
+        limit: _builtins.int = ...,
+        preview_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "filter", b"filter", "partition", b"partition", "start", b"start"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "filter", b"filter", "group", b"group", "limit", b"limit", "partition", b"partition", "preview_bytes", b"preview_bytes", "start", b"start", "state", b"state", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
+    _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__partition) -> _WhichOneofReturnType__partition | None: ...
+
+Global___ListMessagesRequest: _TypeAlias = ListMessagesRequest  # noqa: Y015
+
+@_typing.final
+class ListedMessage(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PARTITION_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    VALUE_BYTES_FIELD_NUMBER: _builtins.int
+    partition: _builtins.int
+    value_bytes: _builtins.int
+    """Of the whole value."""
+    @_builtins.property
+    def message(self) -> _queue_pb2.PeekedMessage: ...
+    def __init__(
+        self,
+        *,
+        partition: _builtins.int = ...,
+        message: _queue_pb2.PeekedMessage | None = ...,
+        value_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["message", b"message"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["message", b"message", "partition", b"partition", "value_bytes", b"value_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListedMessage: _TypeAlias = ListedMessage  # noqa: Y015
+
+@_typing.final
+class ListMessagesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    SILENT_PARTITIONS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___ListedMessage]:
+        """By partition, then by offset."""
+
+    @_builtins.property
+    def next(self) -> Global___MessagePosition:
+        """Unset: there are no more."""
+
+    @_builtins.property
+    def silent_partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """Partitions whose leaders did not answer."""
+
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        messages: _abc.Iterable[Global___ListedMessage] | None = ...,
+        next: Global___MessagePosition | None = ...,
+        silent_partitions: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "next", b"next"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "messages", b"messages", "next", b"next", "silent_partitions", b"silent_partitions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListMessagesResponse: _TypeAlias = ListMessagesResponse  # noqa: Y015
+
+@_typing.final
+class DescribeSettingsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OF_QUEUE_GROUPS_FIELD_NUMBER: _builtins.int
+    TOPIC_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    of_queue_groups: _builtins.bool
+    """Those of queue groups, not of topics."""
+    topic: _builtins.str
+    """Whose values; empty: the defaults."""
+    group: _builtins.str
+    """With `of_queue_groups` and `topic`; empty: the defaults."""
+    def __init__(
+        self,
+        *,
+        of_queue_groups: _builtins.bool = ...,
+        topic: _builtins.str = ...,
+        group: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "of_queue_groups", b"of_queue_groups", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeSettingsRequest: _TypeAlias = DescribeSettingsRequest  # noqa: Y015
+
+@_typing.final
+class SettingDescription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    DEFAULT_VALUE_FIELD_NUMBER: _builtins.int
+    CHOICES_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    HELP_FIELD_NUMBER: _builtins.int
+    ALTERABLE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    kind: _builtins.str
+    """count, bytes, milliseconds, bool, choice or text."""
+    value: _builtins.str
+    """As the command line takes them: "7d", "512MiB"."""
+    default_value: _builtins.str
+    limits: _builtins.str
+    """For people; empty: any value of its kind."""
+    help: _builtins.str
+    """Markdown."""
+    alterable: _builtins.bool
+    @_builtins.property
+    def choices(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """All values, where there are few."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        value: _builtins.str = ...,
+        default_value: _builtins.str = ...,
+        choices: _abc.Iterable[_builtins.str] | None = ...,
+        limits: _builtins.str = ...,
+        help: _builtins.str = ...,
+        alterable: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["alterable", b"alterable", "choices", b"choices", "default_value", b"default_value", "help", b"help", "kind", b"kind", "limits", b"limits", "name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SettingDescription: _TypeAlias = SettingDescription  # noqa: Y015
+
+@_typing.final
+class DescribeSettingsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    SETTINGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> _types_pb2.ResponseHeader: ...
+    @_builtins.property
+    def settings(self) -> _containers.RepeatedCompositeFieldContainer[Global___SettingDescription]: ...
+    def __init__(
+        self,
+        *,
+        header: _types_pb2.ResponseHeader | None = ...,
+        settings: _abc.Iterable[Global___SettingDescription] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "settings", b"settings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DescribeSettingsResponse: _TypeAlias = DescribeSettingsResponse  # noqa: Y015

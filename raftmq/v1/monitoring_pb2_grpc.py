@@ -78,6 +78,36 @@ class MonitoringStub:
                 request_serializer=raftmq_dot_v1_dot_monitoring__pb2.SearchRecordsRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_monitoring__pb2.SearchRecordsResponse.FromString,
                 _registered_method=True)
+        self.ScanPartition = channel.unary_unary(
+                '/raftmq.v1.Monitoring/ScanPartition',
+                request_serializer=raftmq_dot_v1_dot_monitoring__pb2.ScanPartitionRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_monitoring__pb2.ScanPartitionResponse.FromString,
+                _registered_method=True)
+        self.FindKey = channel.unary_unary(
+                '/raftmq.v1.Monitoring/FindKey',
+                request_serializer=raftmq_dot_v1_dot_monitoring__pb2.FindKeyRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_monitoring__pb2.FindKeyResponse.FromString,
+                _registered_method=True)
+        self.ListConcerns = channel.unary_unary(
+                '/raftmq.v1.Monitoring/ListConcerns',
+                request_serializer=raftmq_dot_v1_dot_monitoring__pb2.ListConcernsRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_monitoring__pb2.ListConcernsResponse.FromString,
+                _registered_method=True)
+        self.CountDeadLetters = channel.unary_unary(
+                '/raftmq.v1.Monitoring/CountDeadLetters',
+                request_serializer=raftmq_dot_v1_dot_monitoring__pb2.CountDeadLettersRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_monitoring__pb2.CountDeadLettersResponse.FromString,
+                _registered_method=True)
+        self.ListMessages = channel.unary_unary(
+                '/raftmq.v1.Monitoring/ListMessages',
+                request_serializer=raftmq_dot_v1_dot_monitoring__pb2.ListMessagesRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_monitoring__pb2.ListMessagesResponse.FromString,
+                _registered_method=True)
+        self.DescribeSettings = channel.unary_unary(
+                '/raftmq.v1.Monitoring/DescribeSettings',
+                request_serializer=raftmq_dot_v1_dot_monitoring__pb2.DescribeSettingsRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_monitoring__pb2.DescribeSettingsResponse.FromString,
+                _registered_method=True)
 
 
 class MonitoringServicer:
@@ -137,7 +167,49 @@ class MonitoringServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SearchRecords(self, request, context):
-        """Looks for a text in the newest records of a topic.
+        """Records of a topic by key, text, time or offset, in pages. The partitions' leaders look, and send only what they find.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ScanPartition(self, request, context):
+        """The part of SearchRecords that the leader of one partition does.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def FindKey(self, request, context):
+        """The newest record of a key in each topic that the caller may read.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListConcerns(self, request, context):
+        """What needs somebody, the worst first. Costs little however many topics there are.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CountDeadLetters(self, request, context):
+        """The dead letters of a queue group, counted by cause.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListMessages(self, request, context):
+        """The messages of a queue group that are in one state, of all partitions, in pages.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DescribeSettings(self, request, context):
+        """The settings that topics or queue groups have, with their values as text.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -185,6 +257,36 @@ def add_MonitoringServicer_to_server(servicer, server):
                     servicer.SearchRecords,
                     request_deserializer=raftmq_dot_v1_dot_monitoring__pb2.SearchRecordsRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_monitoring__pb2.SearchRecordsResponse.SerializeToString,
+            ),
+            'ScanPartition': grpc.unary_unary_rpc_method_handler(
+                    servicer.ScanPartition,
+                    request_deserializer=raftmq_dot_v1_dot_monitoring__pb2.ScanPartitionRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_monitoring__pb2.ScanPartitionResponse.SerializeToString,
+            ),
+            'FindKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.FindKey,
+                    request_deserializer=raftmq_dot_v1_dot_monitoring__pb2.FindKeyRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_monitoring__pb2.FindKeyResponse.SerializeToString,
+            ),
+            'ListConcerns': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListConcerns,
+                    request_deserializer=raftmq_dot_v1_dot_monitoring__pb2.ListConcernsRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_monitoring__pb2.ListConcernsResponse.SerializeToString,
+            ),
+            'CountDeadLetters': grpc.unary_unary_rpc_method_handler(
+                    servicer.CountDeadLetters,
+                    request_deserializer=raftmq_dot_v1_dot_monitoring__pb2.CountDeadLettersRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_monitoring__pb2.CountDeadLettersResponse.SerializeToString,
+            ),
+            'ListMessages': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListMessages,
+                    request_deserializer=raftmq_dot_v1_dot_monitoring__pb2.ListMessagesRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_monitoring__pb2.ListMessagesResponse.SerializeToString,
+            ),
+            'DescribeSettings': grpc.unary_unary_rpc_method_handler(
+                    servicer.DescribeSettings,
+                    request_deserializer=raftmq_dot_v1_dot_monitoring__pb2.DescribeSettingsRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_monitoring__pb2.DescribeSettingsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -407,6 +509,168 @@ class Monitoring:
             '/raftmq.v1.Monitoring/SearchRecords',
             raftmq_dot_v1_dot_monitoring__pb2.SearchRecordsRequest.SerializeToString,
             raftmq_dot_v1_dot_monitoring__pb2.SearchRecordsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ScanPartition(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Monitoring/ScanPartition',
+            raftmq_dot_v1_dot_monitoring__pb2.ScanPartitionRequest.SerializeToString,
+            raftmq_dot_v1_dot_monitoring__pb2.ScanPartitionResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FindKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Monitoring/FindKey',
+            raftmq_dot_v1_dot_monitoring__pb2.FindKeyRequest.SerializeToString,
+            raftmq_dot_v1_dot_monitoring__pb2.FindKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListConcerns(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Monitoring/ListConcerns',
+            raftmq_dot_v1_dot_monitoring__pb2.ListConcernsRequest.SerializeToString,
+            raftmq_dot_v1_dot_monitoring__pb2.ListConcernsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CountDeadLetters(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Monitoring/CountDeadLetters',
+            raftmq_dot_v1_dot_monitoring__pb2.CountDeadLettersRequest.SerializeToString,
+            raftmq_dot_v1_dot_monitoring__pb2.CountDeadLettersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListMessages(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Monitoring/ListMessages',
+            raftmq_dot_v1_dot_monitoring__pb2.ListMessagesRequest.SerializeToString,
+            raftmq_dot_v1_dot_monitoring__pb2.ListMessagesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DescribeSettings(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Monitoring/DescribeSettings',
+            raftmq_dot_v1_dot_monitoring__pb2.DescribeSettingsRequest.SerializeToString,
+            raftmq_dot_v1_dot_monitoring__pb2.DescribeSettingsResponse.FromString,
             options,
             channel_credentials,
             insecure,

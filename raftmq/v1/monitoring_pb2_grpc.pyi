@@ -52,7 +52,19 @@ class MonitoringStub:
     TraceRecord: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.TraceRecordRequest, _monitoring_pb2.TraceRecordResponse]
     """What became of one record: when it was appended, who received it, which attempts failed, who is done with it."""
     SearchRecords: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.SearchRecordsRequest, _monitoring_pb2.SearchRecordsResponse]
-    """Looks for a text in the newest records of a topic."""
+    """Records of a topic by key, text, time or offset, in pages. The partitions' leaders look, and send only what they find."""
+    ScanPartition: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ScanPartitionRequest, _monitoring_pb2.ScanPartitionResponse]
+    """The part of SearchRecords that the leader of one partition does."""
+    FindKey: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.FindKeyRequest, _monitoring_pb2.FindKeyResponse]
+    """The newest record of a key in each topic that the caller may read."""
+    ListConcerns: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ListConcernsRequest, _monitoring_pb2.ListConcernsResponse]
+    """What needs somebody, the worst first. Costs little however many topics there are."""
+    CountDeadLetters: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.CountDeadLettersRequest, _monitoring_pb2.CountDeadLettersResponse]
+    """The dead letters of a queue group, counted by cause."""
+    ListMessages: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.ListMessagesRequest, _monitoring_pb2.ListMessagesResponse]
+    """The messages of a queue group that are in one state, of all partitions, in pages."""
+    DescribeSettings: _grpc.UnaryUnaryMultiCallable[_monitoring_pb2.DescribeSettingsRequest, _monitoring_pb2.DescribeSettingsResponse]
+    """The settings that topics or queue groups have, with their values as text."""
 
 @_typing.type_check_only
 class MonitoringAsyncStub(MonitoringStub):
@@ -78,7 +90,19 @@ class MonitoringAsyncStub(MonitoringStub):
     TraceRecord: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.TraceRecordRequest, _monitoring_pb2.TraceRecordResponse]  # type: ignore[assignment]
     """What became of one record: when it was appended, who received it, which attempts failed, who is done with it."""
     SearchRecords: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.SearchRecordsRequest, _monitoring_pb2.SearchRecordsResponse]  # type: ignore[assignment]
-    """Looks for a text in the newest records of a topic."""
+    """Records of a topic by key, text, time or offset, in pages. The partitions' leaders look, and send only what they find."""
+    ScanPartition: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ScanPartitionRequest, _monitoring_pb2.ScanPartitionResponse]  # type: ignore[assignment]
+    """The part of SearchRecords that the leader of one partition does."""
+    FindKey: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.FindKeyRequest, _monitoring_pb2.FindKeyResponse]  # type: ignore[assignment]
+    """The newest record of a key in each topic that the caller may read."""
+    ListConcerns: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ListConcernsRequest, _monitoring_pb2.ListConcernsResponse]  # type: ignore[assignment]
+    """What needs somebody, the worst first. Costs little however many topics there are."""
+    CountDeadLetters: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.CountDeadLettersRequest, _monitoring_pb2.CountDeadLettersResponse]  # type: ignore[assignment]
+    """The dead letters of a queue group, counted by cause."""
+    ListMessages: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.ListMessagesRequest, _monitoring_pb2.ListMessagesResponse]  # type: ignore[assignment]
+    """The messages of a queue group that are in one state, of all partitions, in pages."""
+    DescribeSettings: _aio.UnaryUnaryMultiCallable[_monitoring_pb2.DescribeSettingsRequest, _monitoring_pb2.DescribeSettingsResponse]  # type: ignore[assignment]
+    """The settings that topics or queue groups have, with their values as text."""
 
 class MonitoringServicer(metaclass=_abc_1.ABCMeta):
     """How the cluster works now and within the last hour, and why something is as it is. Changes nothing.
@@ -149,6 +173,54 @@ class MonitoringServicer(metaclass=_abc_1.ABCMeta):
         request: _monitoring_pb2.SearchRecordsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_monitoring_pb2.SearchRecordsResponse, _abc.Awaitable[_monitoring_pb2.SearchRecordsResponse]]:
-        """Looks for a text in the newest records of a topic."""
+        """Records of a topic by key, text, time or offset, in pages. The partitions' leaders look, and send only what they find."""
+
+    @_abc_1.abstractmethod
+    def ScanPartition(
+        self,
+        request: _monitoring_pb2.ScanPartitionRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_monitoring_pb2.ScanPartitionResponse, _abc.Awaitable[_monitoring_pb2.ScanPartitionResponse]]:
+        """The part of SearchRecords that the leader of one partition does."""
+
+    @_abc_1.abstractmethod
+    def FindKey(
+        self,
+        request: _monitoring_pb2.FindKeyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_monitoring_pb2.FindKeyResponse, _abc.Awaitable[_monitoring_pb2.FindKeyResponse]]:
+        """The newest record of a key in each topic that the caller may read."""
+
+    @_abc_1.abstractmethod
+    def ListConcerns(
+        self,
+        request: _monitoring_pb2.ListConcernsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_monitoring_pb2.ListConcernsResponse, _abc.Awaitable[_monitoring_pb2.ListConcernsResponse]]:
+        """What needs somebody, the worst first. Costs little however many topics there are."""
+
+    @_abc_1.abstractmethod
+    def CountDeadLetters(
+        self,
+        request: _monitoring_pb2.CountDeadLettersRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_monitoring_pb2.CountDeadLettersResponse, _abc.Awaitable[_monitoring_pb2.CountDeadLettersResponse]]:
+        """The dead letters of a queue group, counted by cause."""
+
+    @_abc_1.abstractmethod
+    def ListMessages(
+        self,
+        request: _monitoring_pb2.ListMessagesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_monitoring_pb2.ListMessagesResponse, _abc.Awaitable[_monitoring_pb2.ListMessagesResponse]]:
+        """The messages of a queue group that are in one state, of all partitions, in pages."""
+
+    @_abc_1.abstractmethod
+    def DescribeSettings(
+        self,
+        request: _monitoring_pb2.DescribeSettingsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_monitoring_pb2.DescribeSettingsResponse, _abc.Awaitable[_monitoring_pb2.DescribeSettingsResponse]]:
+        """The settings that topics or queue groups have, with their values as text."""
 
 def add_MonitoringServicer_to_server(servicer: MonitoringServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

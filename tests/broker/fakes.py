@@ -208,6 +208,7 @@ class FakeHost:
         min_bytes: int,
         max_wait_ms: int,
         sight: Sight = Sight.COMMITTED,
+        is_traffic: bool = True,
     ) -> Fetched:
         await self._pass(group_id)
         self.asked.append(Asked(group_id, offset, max_bytes, min_bytes, max_wait_ms))

@@ -28,6 +28,8 @@ LEVELS = {
     "ListGroupActivity ListQueueActivity Explain TraceRecord SearchRecords",
     10: "Access: Logout; Cluster: Balance",
     11: "Transactions: BeginTransaction EndTransaction Enlist ListTransactions DescribeTransaction AbortTransaction",
+    12: "Monitoring: ScanPartition FindKey ListConcerns CountDeadLetters ListMessages DescribeSettings; "
+    "Plans: MakePlan ApplyPlan",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 

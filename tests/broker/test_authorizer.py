@@ -286,7 +286,7 @@ def _requests(method: str) -> Iterator[Message]:
             fill(request, field, "single")
         for option in request.DESCRIPTOR.fields if named else ():  # partitions and offsets are required there
             if option.has_presence and option.message_type is None and option.containing_oneof.name[0] == "_":
-                setattr(request, option.name, 0)
+                setattr(request, option.name, option.default_value)
         yield request
 
 

@@ -1,10 +1,11 @@
-"""Rows of the table for raftmq.v1.Monitoring."""
+"""Rows of the table for raftmq.v1.Monitoring and raftmq.v1.Plans."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
 from raftmq.v1 import monitoring_pb2 as wire
+from raftmq.v1 import plans_pb2
 from tests.hostile.node import TOPIC
 from tests.hostile.rows import Row, row
 
@@ -21,6 +22,7 @@ def monitoring_rows() -> Iterator[Row]:
         yield row(f"{MONITORING}/{method}", "a node that is none", kind(node_id=99), "UNKNOWN_NODE", "node_id")
     for method, kind in lists.items():
         yield row(f"{MONITORING}/{method}", "a million rows", kind(limit=10**6), "INVALID_ARGUMENT", "limit")
+        yield row(f"{MONITORING}/{method}", "by no column", kind(sort_by="__class__"), "INVALID_ARGUMENT", "sort_by")
     partition = wire.PartitionSubject(topic=TOPIC, partition=2**32 - 1)
     yield row(
         f"{MONITORING}/Explain", "a partition that is none", wire.ExplainRequest(partition=partition),
@@ -32,3 +34,34 @@ def monitoring_rows() -> Iterator[Row]:
     search = f"{MONITORING}/SearchRecords"
     yield row(search, "no topic", wire.SearchRecordsRequest(), "INVALID_ARGUMENT", "topic")
     yield row(search, "all records", wire.SearchRecordsRequest(topic=TOPIC, newest=10**9), "INVALID_ARGUMENT", "newest")
+    twice = wire.SearchRecordsRequest(topic=TOPIC, ranges=[wire.OffsetRange(), wire.OffsetRange()])
+    yield row(search, "a partition twice", twice, "INVALID_ARGUMENT", "ranges")
+    endless = wire.ScanPartitionRequest(search={"topic": TOPIC, "ranges": [{}]})
+    yield row(f"{MONITORING}/ScanPartition", "a range without an end", endless, "INVALID_ARGUMENT", "search.ranges")
+    yield row(f"{MONITORING}/FindKey", "no key", wire.FindKeyRequest(), "INVALID_ARGUMENT", "key")
+    yield row(
+        f"{MONITORING}/ListConcerns",
+        "a node that is none",
+        wire.ListConcernsRequest(node_id=99),
+        "UNKNOWN_NODE",
+        "node_id",
+    )
+    everywhere = wire.CountDeadLettersRequest(topic=TOPIC, filter={"offsets": [1]})
+    yield row(f"{MONITORING}/CountDeadLetters", "offsets of no partition", everywhere, "INVALID_ARGUMENT", "partition")
+    yield row(
+        f"{MONITORING}/ListMessages", "no state", wire.ListMessagesRequest(topic=TOPIC), "INVALID_ARGUMENT", "state"
+    )
+    nobodys = wire.DescribeSettingsRequest(of_queue_groups=True, group="g")
+    yield row(f"{MONITORING}/DescribeSettings", "a group of no topic", nobodys, "INVALID_ARGUMENT", "topic")
+    yield from _plan_rows()
+
+
+def _plan_rows() -> Iterator[Row]:
+    make, apply = "/raftmq.v1.Plans/MakePlan", "/raftmq.v1.Plans/ApplyPlan"
+    yield row(make, "no change", plans_pb2.MakePlanRequest(), "INVALID_ARGUMENT", "change")
+    colour = plans_pb2.MakePlanRequest(alter_topic={"name": TOPIC, "settings": ["colour=red"]})
+    yield row(make, "a setting that is none", colour, "INVALID_ARGUMENT", "settings")
+    yield row(apply, "no id", plans_pb2.ApplyPlanRequest(), "INVALID_ARGUMENT", "plan_id")
+    yield row(
+        apply, "of a node that is none", plans_pb2.ApplyPlanRequest(plan_id="99-" + "0" * 12), "UNKNOWN_PLAN", "plan_id"
+    )

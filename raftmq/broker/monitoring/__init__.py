@@ -3,8 +3,10 @@
     sampling (every 10 s) ──> history ──┐
     replicas, coordinator, queues ──> activity ──> service ──> Monitoring.* over gRPC, and the console's JSON
     what all nodes answer ──> overview ─┤
-                              explaining ┤
+                    explaining, concerns ┤
     the partition's log ──> tracing ────┘
+
+``searching`` and ``letters`` have methods of their own: records of topics, and messages of queue groups.
 
 Everything here reads. A node answers for itself; the node that a client asks joins what the others answer. What costs
 much is kept for a moment, so that it takes at most 2 % of a core however many people look.

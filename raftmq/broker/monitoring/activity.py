@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from raftmq.access.permissions import Sees, everything
 from raftmq.access.rules import Resource
 from raftmq.broker.group_admin import Lag
+from raftmq.broker.monitoring.concerns import note
+from raftmq.broker.monitoring.explaining_groups import BEHIND_MS, is_stuck
 from raftmq.broker.monitoring.history import INTERVAL_MS, History
+from raftmq.broker.monitoring.trends import QueueSample, QueueTrends
+from raftmq.consumer_groups.group import ConsumerGroup
+from raftmq.consumer_groups.types import TopicPartition
 from raftmq.controller.controller import Controller
 from raftmq.coordinator.coordinator import Coordinator
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId
 from raftmq.measure import Spread
-from raftmq.metadata.image import MetadataImage
+from raftmq.metadata.image import MetadataImage, TopicRecord
 from raftmq.partition.machine import PartitionMachine
 from raftmq.partition.queues.group import GroupCounts, QueueGroup
 from raftmq.ports import Clock
@@ -78,6 +84,7 @@ class Activity:
         self._clock = clock
         self._started_ms = clock.wall_ms()
         self._usage = Usage()
+        self._trends = QueueTrends()
         self._counted: Mapping[str, tuple[int, int, int, int]] = {}
         """Records and bytes in and out since the start, by topic."""
         self._latencies: Sequence[int] = ()
@@ -112,12 +119,14 @@ class Activity:
         self.rates = rates
         usage, last = self.measure(), self._usage
         self._usage = usage
+        queues = {key: _sample(GroupCounts.of(group), machine) for key, group, machine, _ in self._led_queues()}
+        self._trends.add(now, queues)
         spread = self._traffic.acknowledgement.spread()
         values = {
             **{name: sum(getattr(rate, name) for rate in rates.values()) for name in RATES},
             "ack_ms": 1000 * quantile(spread, self._latencies, ACKNOWLEDGED_WITHIN),
             "lag_ms": float(max((lag.age_ms for _, _, _, lag in self._lags()), default=0)),
-            "dead_letters": float(sum(queue.parked for queue in self.queues())),
+            "dead_letters": float(sum(queue.parked for queue in queues.values())),
             "cpu": max(0.0, usage.cpu_s - last.cpu_s) / seconds,
         }
         self._latencies = spread.counts
@@ -155,6 +164,8 @@ class Activity:
             message = monitoring_pb2.TopicActivity(
                 topic=name,
                 records=sum(group.machine.next_offset - group.machine.log_start_offset for group in led),
+                stored_bytes=sum(group.stored_bytes for group in led),
+                counted_partitions=len(led),
                 records_in_per_s=rates.records_in,
                 bytes_in_per_s=rates.bytes_in,
                 records_out_per_s=rates.records_out,
@@ -169,59 +180,106 @@ class Activity:
 
     def groups(self, sees: Sees = everything) -> list[monitoring_pb2.GroupActivity]:
         """Consumer groups that this node coordinates. `sees`: which topics count."""
-        lags: defaultdict[str, list[Lag]] = defaultdict(list)
-        topics: defaultdict[str, set[str]] = defaultdict(set)
-        for name, topic, _, lag in self._lags():
-            if not sees(Resource.TOPIC, topic):
-                continue
-            lags[name].append(lag)
-            topics[name].add(topic)
+        lags: defaultdict[str, dict[tuple[str, int], Lag]] = defaultdict(dict)
+        for name, topic, partition, lag in self._lags():
+            if sees(Resource.TOPIC, topic):
+                lags[name][topic, partition] = lag
         found: list[monitoring_pb2.GroupActivity] = []
         for group in self._coordinator.led_groups():
-            read = {topic for member in group.members.values() for topic in member.topics} | topics[group.name]
-            known = lags[group.name]
+            read = {topic for member in group.members.values() for topic in member.topics}
+            read |= {topic for topic, _ in lags[group.name]}
+            known = lags[group.name].values()
             message = monitoring_pb2.GroupActivity(
                 group=group.name, members=group.size, topics=sorted(read), lag=sum(lag.records for lag in known)
             )
             message.lag_time.FromMilliseconds(max((lag.age_ms for lag in known), default=0))
+            message.progress = progress(group, lags[group.name], self._cluster.image, self._clock.wall_ms())
             found.append(message)
         return found
 
     def queues(self) -> list[monitoring_pb2.QueueActivity]:
         """Queue groups, as far as this node leads their partitions."""
-        image = self._cluster.image
+        image, tick = self._cluster.image, self._clock.tick()
         found: dict[int, monitoring_pb2.QueueActivity] = {}
+        for key, group, machine, replica in self._led_queues():
+            known, counts = image.queue_groups[key[0]], GroupCounts.of(group)
+            sample = _sample(counts, machine)
+            part = monitoring_pb2.QueueActivity(
+                topic=image.groups[replica.id][0], group=known.name, paused=known.settings.paused, ready=counts.ready,
+                waiting=counts.waiting, leased=counts.leased, delayed=counts.delayed, parked=counts.parked,
+                unseen=machine.next_offset - counts.frontier, parked_lately=self._trends.parked_lately(key, sample),
+                open_breakers=int(group.breaker_until > log_tick_now(replica, machine, self._clock)),
+            )  # fmt: skip
+            if unattended_ms := self._trends.unattended_ms(key, sample, tick):
+                part.unattended_for.FromMilliseconds(unattended_ms)
+            if found.setdefault(known.id, part) is not part:
+                add_queue(found[known.id], part)
+        return list(found.values())
+
+    def _led_queues(self) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
+        """Each queue group in each partition that is led here, first the numbers of the two."""
+        image = self._cluster.image
         for group_id, replica in self._host.replicas.groups.items():
             machine = replica.machine
-            if not isinstance(machine, PartitionMachine) or not machine.queues or not replica.is_leader:
-                continue
-            log_tick = log_tick_now(replica, machine, self._clock)
-            for queue_id, group in machine.queues.groups.items():
-                known, place = image.queue_groups.get(queue_id), image.groups.get(group_id)
-                if known is None or place is None:
-                    continue
-                sums = found.get(queue_id)
-                if sums is None:
-                    sums = found[queue_id] = monitoring_pb2.QueueActivity(
-                        topic=place[0], group=known.name, paused=known.settings.paused
-                    )
-                _count(sums, group, machine, log_tick)
-        return list(found.values())
+            if isinstance(machine, PartitionMachine) and machine.queues and replica.is_leader:
+                for queue_id, group in machine.queues.groups.items():
+                    if queue_id in image.queue_groups and group_id in image.groups:
+                        yield (queue_id, group_id), group, machine, replica
+
+    def short(self) -> monitoring_pb2.ShortPartitions:
+        """The partitions that this node leads, and that lack replicas in sync."""
+        image, found = self._cluster.image, monitoring_pb2.ShortPartitions()
+        for group_id, replica in self._host.replicas.groups.items():
+            if replica.is_leader and (place := image.groups.get(group_id)) is not None:
+                in_sync = len(self._host.in_sync(group_id))
+                if 0 < in_sync < image.topics[place[0]].settings.min_in_sync_replicas:
+                    note(found.unwritable, *place)
+                elif 0 < in_sync < len(replica.voters()):
+                    note(found.under_replicated, *place)
+        return found
 
     def _led(self, group_id: GroupId) -> Replica | None:
         group = self._host.replicas.group(group_id)
         return group if group is not None and group.is_leader else None
 
 
-def _count(sums: monitoring_pb2.QueueActivity, group: QueueGroup, machine: PartitionMachine, log_tick: int) -> None:
-    counts = GroupCounts.of(group)
-    sums.ready += counts.ready
-    sums.waiting += counts.waiting
-    sums.leased += counts.leased
-    sums.delayed += counts.delayed
-    sums.parked += counts.parked
-    sums.unseen += machine.next_offset - counts.frontier
-    sums.open_breakers += group.breaker_until > log_tick
+def _sample(counts: GroupCounts, machine: PartitionMachine) -> QueueSample:
+    ready = counts.ready + machine.last_stable_offset - counts.frontier
+    return QueueSample(counts.parked, ready > 0 and not counts.leased, counts.closed + counts.parked)
+
+
+def add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActivity) -> None:
+    """Add what `part` tells of other partitions."""
+    for column in ("ready", "waiting", "leased", "delayed", "parked", "unseen", "open_breakers", "parked_lately"):
+        setattr(row, column, getattr(row, column) + getattr(part, column))
+    if row.leased:
+        row.ClearField("unattended_for")
+    elif part.unattended_for.ToMilliseconds() > row.unattended_for.ToMilliseconds():
+        row.unattended_for.CopyFrom(part.unattended_for)
+
+
+def progress(
+    group: ConsumerGroup, lags: Mapping[tuple[str, int], Lag], image: MetadataImage, now_ms: int
+) -> monitoring_pb2.GroupProgress.ValueType:
+    """`lags`: by topic and partition."""
+    behind = {key: lag for key, lag in lags.items() if lag.records and key[0] in image.topics}
+    if not group.size:
+        return monitoring_pb2.GROUP_PROGRESS_ABANDONED if behind else monitoring_pb2.GROUP_PROGRESS_IDLE
+    for (topic, partition), lag in behind.items():
+        committed = group.offsets.get(TopicPartition(image.topics[topic].topic_id, partition))
+        if is_stuck(lag.age_ms, None if committed is None else now_ms - committed.wall_ms):
+            return monitoring_pb2.GROUP_PROGRESS_STUCK
+    is_slow = any(lag.age_ms >= BEHIND_MS for lag in behind.values())
+    return monitoring_pb2.GROUP_PROGRESS_SLOW if is_slow else monitoring_pb2.GROUP_PROGRESS_KEEPS_UP
+
+
+def declared_name(topic: TopicRecord) -> str:
+    """The name by which RabbitMQ's clients have declared `topic` as a queue; empty: they have not."""
+    try:
+        name = json.loads(getattr(topic.settings, "amqp_settings", "") or "{}")["name"]
+    except (ValueError, LookupError, TypeError, RecursionError):
+        return ""
+    return name.encode(errors="replace").decode() if isinstance(name, str) else ""
 
 
 def by_topic(flows: Mapping[GroupId, Flow], image: MetadataImage) -> defaultdict[str, Flow]:

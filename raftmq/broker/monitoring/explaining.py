@@ -148,7 +148,7 @@ def explain_node(snapshot: Snapshot, number: int) -> Explanation | None:
             ("or take it back", f"raftmq cluster add-node {number}"),
         ]
         return Explanation(Level.HEALTHY, cause, evidence, steps)
-    if not node.replicas and snapshot.partitions:
+    if not node.replicas and (snapshot.partitions or any(other.replicas for other in snapshot.cluster.nodes)):
         fill = [("give it its share of the replicas", "raftmq cluster balance")]
         return Explanation(Level.HEALTHY, "it works, and holds no replicas", evidence, fill)
     return Explanation(Level.HEALTHY, "it works", evidence)

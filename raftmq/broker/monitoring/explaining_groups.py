@@ -63,6 +63,12 @@ def standing(group: groups_pb2.DescribeConsumerGroupResponse) -> list[Position]:
     return [Position(part.topic, part.partition, part.committed_offset) for part in behind[:PARTITIONS_SHOWN]]
 
 
+def is_stuck(lag_ms: int, silence_ms: int | None) -> bool:
+    """Whether the reader of a partition is, whose oldest unread record has waited for `lag_ms`. `silence_ms`: since its
+    last commit; None: there was none."""
+    return lag_ms >= BEHIND_MS and (silence_ms is None or silence_ms > max(BEHIND_MS, lag_ms // 2))
+
+
 def _slow_group(
     group: groups_pb2.DescribeConsumerGroupResponse, worst: groups_pb2.GroupPartition, now_ms: int, evidence: list[str]
 ) -> Explanation:
@@ -71,7 +77,7 @@ def _slow_group(
     reader = next((member for member in group.members if member.member_id == worst.member_id), None)
     who = "nobody" if reader is None else reader.client_id or reader.member_id
     silence_ms = now_ms - worst.committed_at.ToMilliseconds() if worst.HasField("committed_at") else None
-    if silence_ms is None or silence_ms > max(BEHIND_MS, worst.lag_time.ToMilliseconds() // 2):
+    if is_stuck(worst.lag_time.ToMilliseconds(), silence_ms):
         since = "yet" if silence_ms is None else f"for {duration(silence_ms)}"
         cause = f"{who} reads {where}, and has committed nothing {since}: its program is stuck, or commits seldom"
         look = "look at the log of that program; it may fail on the record that it has come to"
@@ -137,7 +143,8 @@ def explain_queue(group: queue_pb2.DescribeGroupResponse) -> Explanation:
         steps = [("start a worker", f"raftmq queue receive {topic} {name}"), *dead_letters]
         return Explanation(Level.DEGRADED, cause, evidence, steps)
     if parked:
-        cause = f"{count(parked, 'message')} failed too often, and are dead letters now"
+        letters = "is a dead letter" if parked == 1 else "are dead letters"
+        cause = f"{count(parked, 'message')} failed too often, and {letters} now"
         return Explanation(Level.DEGRADED, cause, evidence, dead_letters)
     if waiting > ready + leased:
         cause = "most messages wait for an earlier one of their key, which is not done yet"

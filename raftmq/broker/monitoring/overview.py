@@ -30,9 +30,11 @@ LEVELS = {level: monitoring_pb2.HealthLevel.Value(f"HEALTH_LEVEL_{level.name}") 
 
 
 class ClusterSnapshots:
-    """Snapshots of the cluster, each kept for as long as its cost asks for."""
+    """Snapshots of the cluster, each kept for as long as its cost asks for. `without_topics`: of the nodes alone,
+    which costs little however many topics there are."""
 
-    def __init__(self, nodes: OtherNodes, calls: CallDispatcher) -> None:
+    def __init__(self, nodes: OtherNodes, calls: CallDispatcher, *, without_topics: bool = False) -> None:
+        self._without_topics = without_topics
         self._nodes = nodes
         self._calls = calls
         self._taken: asyncio.Task[Snapshot] | None = None
@@ -42,6 +44,10 @@ class ClusterSnapshots:
     def refresh_after_s(self) -> float:
         """Until a snapshot will be taken anew."""
         return max(0.0, self._fresh_until - asyncio.get_running_loop().time())
+
+    def expire(self) -> None:
+        """The next one is taken anew, whatever that costs."""
+        self._fresh_until = 0.0
 
     async def get(self) -> Snapshot:
         """One that is at most a moment old. Callers at the same time share it."""
@@ -65,12 +71,14 @@ class ClusterSnapshots:
 
     async def _describe(self, node: NodeId) -> cluster_pb2.DescribeClusterResponse | str:
         """The answer of a node, or why there is none."""
-        request = cluster_pb2.DescribeClusterRequest(node_id=node)
+        request = cluster_pb2.DescribeClusterRequest(node_id=node, without_topics=self._without_topics)
         context = CallContext.starting(ASK_WITHIN_MS, NODE, patient=False)
         try:
             answer: cluster_pb2.DescribeClusterResponse = await self._calls.call(DESCRIBE_CLUSTER, request, context)
         except RaftmqError as error:
             return error.message
+        if self._without_topics:
+            del answer.topics[:]  # as nodes of earlier releases send them
         return answer if answer.header.node_id == node else "the node that reaches it is too old to ask it"
 
 
@@ -95,20 +103,31 @@ def overview(snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage]) -> 
     """The response without header, history and what groups are behind."""
     state, cluster = health(snapshot), snapshot.cluster
     topics = [topic for topic in cluster.topics if not is_own(topic.name)]
-    by_node = {usage.node_id: usage for usage in usages}
-    response = monitoring_pb2.GetOverviewResponse(
+    return monitoring_pb2.GetOverviewResponse(
         cluster_name=cluster.name,
         level=LEVELS[state.level],
         reasons=state.reasons,
-        notices=[*openness(snapshot), *filter(None, [str(progress(snapshot.views) or "")])],
-        nodes=[_node(snapshot, node, by_node.get(node.info.node_id)) for node in cluster.nodes],
+        notices=notices(snapshot),
+        nodes=node_overviews(snapshot, usages),
         topics=len(topics),
         partitions=sum(len(topic.partitions) for topic in topics),
     )
-    known = {node.info.node_id for node in cluster.nodes}
-    for number in sorted({*snapshot.silent, *snapshot.views} - known):
-        response.nodes.add(node_id=number, state="away" if number in snapshot.away else "outside")
-    return response
+
+
+def notices(snapshot: Snapshot) -> list[str]:
+    return [*openness(snapshot), *filter(None, [str(progress(snapshot.views) or "")])]
+
+
+def node_overviews(
+    snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage] = ()
+) -> list[monitoring_pb2.NodeOverview]:
+    """The cluster's nodes, then those that do not belong to it yet."""
+    by_node, nodes = {usage.node_id: usage for usage in usages}, snapshot.cluster.nodes
+    outside = sorted({*snapshot.silent, *snapshot.views} - {node.info.node_id for node in nodes})
+    return [_node(snapshot, node, by_node.get(node.info.node_id)) for node in nodes] + [
+        monitoring_pb2.NodeOverview(node_id=number, state="away" if number in snapshot.away else "outside")
+        for number in outside
+    ]
 
 
 def _node(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from copy import deepcopy
-from typing import Any, TypeVar
+from dataclasses import replace
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -16,12 +18,12 @@ from raftmq.broker.cluster_service import OtherNodes
 from raftmq.broker.deadlines import CallContext
 from raftmq.broker.dispatcher import CallDispatcher
 from raftmq.broker.methods import MethodHandler, Responders, Target
-from raftmq.broker.monitoring import explaining, explaining_groups, history, tracing
-from raftmq.broker.monitoring.activity import Activity
+from raftmq.broker.monitoring import concerns, declarations, explaining, explaining_groups, history, paging, tracing
+from raftmq.broker.monitoring.activity import Activity, add_queue, declared_name
 from raftmq.broker.monitoring.explaining import Explanation
 from raftmq.broker.monitoring.holding import Position, find_holding
-from raftmq.broker.monitoring.overview import LEVELS, ClusterSnapshots, overview
-from raftmq.broker.monitoring.searching import search
+from raftmq.broker.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
+from raftmq.broker.queues.groups import QueueGroupMethods
 from raftmq.broker.view import MetadataView
 from raftmq.errors import InvalidArgument, RaftmqError, UnknownNode, UnknownPartition, UnknownTopic
 from raftmq.ids import LogIndex, NodeId, Offset, QueueId
@@ -30,23 +32,19 @@ from raftmq.partition.machine import PartitionMachine
 from raftmq.ports import Clock
 from raftmq.records.state import TopicKind
 from raftmq.replica.copying import LogCopies
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 from raftmq.survey import convert
-from raftmq.survey.health import Level
-from raftmq.v1 import cluster_pb2, groups_pb2, monitoring_pb2, queue_pb2
+from raftmq.survey.health import Level, Snapshot
+from raftmq.v1 import cluster_pb2, groups_pb2, monitoring_pb2, queue_pb2, transactions_pb2
 
 LIMIT_MS = 15_000
 PART_MS = 2_000
 """For the part of another node: without it the answer has less in it."""
-ROWS, ROWS_MAX = 100, 1_000
+CONCERNS_MAX = 100
+AMQP_GROUP = "amqp"
+"""The queue group of a topic that RabbitMQ's clients have declared as a queue."""
 GROUPS_ASKED = 100
 """Consumer groups that are asked whether they have read a record."""
-
-Row = TypeVar("Row")
-ListRequest = (
-    monitoring_pb2.ListTopicActivityRequest
-    | monitoring_pb2.ListGroupActivityRequest
-    | monitoring_pb2.ListQueueActivityRequest
-)
 
 
 class MonitoringService:
@@ -68,6 +66,7 @@ class MonitoringService:
         self._copies = copies
         self._clock = clock
         self._snapshots = ClusterSnapshots(nodes, calls)
+        self._node_snapshots = ClusterSnapshots(nodes, calls, without_topics=True)
 
     def entries(self) -> dict[str, MethodHandler]:
         named_node = self._nodes.target
@@ -79,7 +78,8 @@ class MonitoringService:
             "Monitoring.ListQueueActivity": MethodHandler(self.list_queues, reads=True, target=named_node),
             "Monitoring.Explain": MethodHandler(self.explain, reads=True),
             "Monitoring.TraceRecord": MethodHandler(self.trace_record, reads=True, target=self._record_target),
-            "Monitoring.SearchRecords": MethodHandler(self.search_records, reads=True),
+            "Monitoring.ListConcerns": MethodHandler(self.list_concerns, reads=True, target=named_node),
+            "Monitoring.DescribeSettings": MethodHandler(self.describe_settings, reads=True),
         }
 
     def _asker(self, context: CallContext) -> Caller:
@@ -104,6 +104,11 @@ class MonitoringService:
 
         answers = await asyncio.gather(*map(ask, self._nodes.with_me()))
         return [answer for answer in answers if answer is not None]
+
+    def _silent(self, parts: Iterable[Any]) -> list[NodeId]:
+        """The nodes that have none of `parts`, and belong to the cluster."""
+        heard, nodes = {part.header.node_id for part in parts}, self._view.cluster.image.nodes
+        return [node for node in self._nodes.with_me() if node not in heard and node in nodes]
 
     # -- the cluster -------------------------------------------------------------------------------------------------
 
@@ -137,6 +142,75 @@ class MonitoringService:
             past, usages = history.join(part.history for part in parts), [one for part in parts for one in part.usages]
         return monitoring_pb2.GetHistoryResponse(header=self._view.controller_header(), history=past, usages=usages)
 
+    async def list_concerns(
+        self, request: monitoring_pb2.ListConcernsRequest, context: CallContext
+    ) -> monitoring_pb2.ListConcernsResponse:
+        response = monitoring_pb2.ListConcernsResponse(header=self._view.controller_header())
+        if request.node_id:
+            response.short.CopyFrom(self._activity.short())
+            return response
+        (snapshot, leaderless), parts, groups, (queues, _), transactions = await asyncio.gather(
+            self._of_nodes(),
+            self._parts("Monitoring.ListConcerns", request, context),
+            self._parts("Monitoring.ListGroupActivity", monitoring_pb2.ListGroupActivityRequest(), context),
+            self._queues(monitoring_pb2.ListQueueActivityRequest(), context),
+            self._open_transactions(context),
+        )
+        for topic in self._view.cluster.image.topics.values():
+            if topic.kind is TopicKind.RECORDS:
+                response.topics += 1
+                response.partitions += len(topic.partitions)
+        found = concerns.worst_first([
+            *concerns.of_nodes(snapshot), *concerns.of_partitions(leaderless, [part.short for part in parts]),
+            *concerns.of_groups(group for part in groups for group in part.groups), *concerns.of_queues(queues),
+            *concerns.of_transactions(transactions),
+        ])  # fmt: skip
+        response.total = len(found)
+        response.concerns.extend(found[:CONCERNS_MAX])
+        response.notices.extend(notices(snapshot))
+        response.nodes.extend(node_overviews(snapshot))
+        return response
+
+    async def _of_nodes(self) -> tuple[Snapshot, monitoring_pb2.PartitionCount]:
+        """A snapshot without topics, with the leaders that this node knows of; and the partitions that have none."""
+        snapshot = await self._node_snapshots.get()
+        leaderless, led, away = monitoring_pb2.PartitionCount(), Counter[int](), snapshot.away
+        for group, place in self._view.cluster.image.groups.items():
+            if (leader := self._view.host.leader_of(group)) is None or leader[0] in away:
+                concerns.note(leaderless, *place)
+            else:
+                led[leader[0]] += 1
+        nodes = tuple(replace(node, led_partitions=led[node.info.node_id]) for node in snapshot.cluster.nodes)
+        return replace(snapshot, cluster=replace(snapshot.cluster, nodes=nodes)), leaderless
+
+    async def _snapshot(self) -> Snapshot:
+        """With all partitions. That of many is kept for long, but not beyond a node's death or return."""
+        snapshot, nodes = await asyncio.gather(self._snapshots.get(), self._node_snapshots.get())
+        if nodes.taken > snapshot.taken and nodes.silent.keys() != snapshot.silent.keys():
+            self._snapshots.expire()
+            return await self._snapshots.get()
+        return snapshot
+
+    async def _open_transactions(self, context: CallContext) -> Sequence[transactions_pb2.TransactionListing]:
+        request = transactions_pb2.ListTransactionsRequest(states=[transactions_pb2.TRANSACTION_STATE_OPEN])
+        own = CallContext.starting(context.within(PART_MS), self._asker(context), patient=False)
+        try:
+            answer = await self._calls.call(full_name("Transactions.ListTransactions"), request, own)
+        except RaftmqError:
+            return ()  # a coordinator has no leader, which is a concern of its own
+        return list(answer.transactions)
+
+    async def describe_settings(
+        self, request: monitoring_pb2.DescribeSettingsRequest, _context: CallContext
+    ) -> monitoring_pb2.DescribeSettingsResponse:
+        if request.of_queue_groups:
+            group = QueueGroupMethods(self._view).group(request.topic, request.group) if request.group else None
+            settings = declarations.described(QUEUE_GROUP_SETTINGS, group and group.settings)
+        else:
+            topic = self._view.topic(request.topic) if request.topic else None
+            settings = declarations.described(TOPIC_SETTINGS, topic and topic.settings)
+        return monitoring_pb2.DescribeSettingsResponse(header=self._view.controller_header(), settings=settings)
+
     # -- lists -------------------------------------------------------------------------------------------------------
 
     async def list_topics(
@@ -147,25 +221,32 @@ class MonitoringService:
         if request.node_id:
             response.topics.extend(self._activity.topics(request.topics, sees))
             return response
+        paging.check(request, monitoring_pb2.TopicActivity)
         image, wanted, only = self._view.cluster.image, request.name_contains.lower(), set(request.topics)
         names = [
             name for name, topic in sorted(image.topics.items())
-            if topic.kind is TopicKind.RECORDS and wanted in name.lower() and (not only or name in only)
-            and sees(Resource.TOPIC, name)
+            if topic.kind is TopicKind.RECORDS and (wanted in name.lower() or wanted in declared_name(topic).lower())
+            and (not only or name in only) and sees(Resource.TOPIC, name)
         ]  # fmt: skip
         response.total = len(names)
         part = monitoring_pb2.ListTopicActivityRequest()
-        if request.order != monitoring_pb2.ACTIVITY_ORDER_BUSIEST:
-            names = _page(request, names, str, str)
+        is_by_name = request.sort_by == "topic" or not (request.sort_by or request.order)
+        if is_by_name:
+            names = paging.cut(request, names[::-1] if request.sort_by and request.descending else names)
+        if is_by_name or len(names) <= paging.ROWS_MAX < len(image.topics):
             part.topics.extend(names)  # so that a page costs the same however many topics there are
         rows = {name: self._topic_row(image.topics[name]) for name in names}
-        for answer in await self._parts("Monitoring.ListTopicActivity", part, context) if names else ():
+        parts = await self._parts("Monitoring.ListTopicActivity", part, context) if names else []
+        response.silent_node_ids.extend(self._silent(parts) if names else ())
+        for answer in parts:
             for activity in answer.topics:
                 if activity.topic in rows:
                     _add_topic(rows[activity.topic], activity)
         found = list(rows.values())
-        if request.order == monitoring_pb2.ACTIVITY_ORDER_BUSIEST:
-            found = _page(request, found, lambda row: row.topic, lambda row: -row.bytes_in_per_s - row.bytes_out_per_s)
+        if not is_by_name:
+            found = paging.page(
+                request, found, lambda row: row.topic, lambda row: -row.bytes_in_per_s - row.bytes_out_per_s
+            )
         response.topics.extend(found)
         return response
 
@@ -174,6 +255,7 @@ class MonitoringService:
             topic=topic.name,
             partitions=len(topic.partitions),
             replication_factor=topic.replicas,
+            declared_name=declared_name(topic),
             leaderless=sum(self._view.host.leader_of(partition.group) is None for partition in topic.partitions),
         )
 
@@ -184,12 +266,15 @@ class MonitoringService:
         if request.node_id:
             response.groups.extend(self._activity.groups(self._calls.sees(context.caller)))
             return response
+        paging.check(request, monitoring_pb2.GroupActivity)
         parts = await self._parts("Monitoring.ListGroupActivity", request, context)
+        response.silent_node_ids.extend(self._silent(parts))
         wanted = request.name_contains.lower()
         rows = [group for part in parts for group in part.groups if wanted in group.group.lower()]
+        rows = [group for group in rows if not request.topic or request.topic in group.topics]
         response.total = len(rows)
         response.groups.extend(
-            _page(request, rows, lambda row: row.group, lambda row: -row.lag_time.ToMilliseconds())
+            paging.page(request, rows, lambda row: row.group, lambda row: -row.lag_time.ToMilliseconds())
         )  # fmt: skip
         return response
 
@@ -200,28 +285,40 @@ class MonitoringService:
         if request.node_id:
             response.queues.extend(self._activity.queues())
             return response
-        wanted, sees = request.name_contains.lower(), self._calls.sees(context.caller)
-        image = self._view.cluster.image
-        topics = {topic.topic_id: name for name, topic in image.topics.items() if sees(Resource.TOPIC, name)}
-        rows = {
-            (topics[group.topic_id], group.name): monitoring_pb2.QueueActivity(
-                topic=topics[group.topic_id], group=group.name, paused=group.settings.paused
-            )
-            for group in image.queue_groups.values()
-            if group.topic_id in topics
-            and wanted in f"{topics[group.topic_id]} {group.name}".lower()
-            and sees(Resource.GROUP, group.name)
-        }
-        for part in await self._parts("Monitoring.ListQueueActivity", request, context):
-            for queue in part.queues:
-                if (queue.topic, queue.group) in rows:
-                    _add_queue(rows[queue.topic, queue.group], queue)
+        paging.check(request, monitoring_pb2.QueueActivity)
+        rows, silent = await self._queues(request, context)
         response.total = len(rows)
+        response.silent_node_ids.extend(silent)
         response.queues.extend(
-            _page(request, rows.values(), lambda row: (row.topic, row.group),
-                  lambda row: (-row.parked, -row.ready - row.unseen))
+            paging.page(request, rows, lambda row: (row.topic, row.group),
+                        lambda row: (-row.parked, -row.ready - row.unseen))
         )  # fmt: skip
         return response
+
+    async def _queues(
+        self, request: monitoring_pb2.ListQueueActivityRequest, context: CallContext
+    ) -> tuple[list[monitoring_pb2.QueueActivity], list[NodeId]]:
+        """All that the request chooses, and the nodes that did not answer."""
+        wanted, sees = request.name_contains.lower(), self._calls.sees(context.caller)
+        image = self._view.cluster.image
+        topics = {topic.topic_id: topic for name, topic in image.topics.items() if request.topic in ("", name)}
+        rows: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
+        for group in image.queue_groups.values():
+            topic = topics.get(group.topic_id)
+            if topic is not None and sees(Resource.TOPIC, topic.name) and sees(Resource.GROUP, group.name):
+                declared = declared_name(topic) if group.name == AMQP_GROUP else ""
+                if wanted in f"{topic.name} {group.name} {declared}".lower():
+                    rows[topic.name, group.name] = monitoring_pb2.QueueActivity(
+                        topic=topic.name, group=group.name, paused=group.settings.paused, declared_name=declared
+                    )
+        if not rows:
+            return [], []
+        parts = await self._parts("Monitoring.ListQueueActivity", request, context)
+        for part in parts:
+            for queue in part.queues:
+                if (queue.topic, queue.group) in rows:
+                    add_queue(rows[queue.topic, queue.group], queue)
+        return list(rows.values()), self._silent(parts)
 
     # -- explanations ------------------------------------------------------------------------------------------------
 
@@ -243,7 +340,7 @@ class MonitoringService:
             case "partition":
                 wanted = request.partition
                 self._view.partition(self._view.any_topic(wanted.topic, "partition.topic"), wanted.partition)
-                snapshot = await self._snapshots.get()
+                snapshot = await self._snapshot()
                 for topic in snapshot.cluster.topics:
                     if topic.name == wanted.topic and wanted.partition < len(topic.partitions):
                         state = explaining.explain_partition(snapshot, topic, topic.partitions[wanted.partition])
@@ -262,7 +359,7 @@ class MonitoringService:
                 state, unseen = explaining_groups.explain_queue(queue), explaining_groups.unseen(queue)
                 return await self._unless_held(state, unseen, own) if state.level is Level.DEGRADED else state
             case "node_id":
-                found = explaining.explain_node(await self._snapshots.get(), request.node_id)
+                found = explaining.explain_node((await self._of_nodes())[0], request.node_id)
                 if found is None:
                     raise UnknownNode(f"there is no node {request.node_id}", field="node_id")
                 return found
@@ -271,7 +368,7 @@ class MonitoringService:
                 answer = await calls.call(full_name("Cluster.GetOperation"), operation, own)
                 return explaining.explain_operation(convert.operation(answer.operation), self._clock.wall_ms())
             case _:
-                return explaining.explain_cluster(await self._snapshots.get())
+                return explaining.explain_cluster(await self._snapshot())
 
     async def _unless_held(
         self, state: Explanation, positions: Sequence[Position], context: CallContext
@@ -298,7 +395,7 @@ class MonitoringService:
         """By the partition's leader: it has the log, and knows how each queue group has the record now."""
         topic, partition = self._partition(request)
         host, offset = self._view.host, Offset(request.offset)
-        fetched = await host.fetch(partition.group, offset, 1, 0, 0)
+        fetched = await host.fetch(partition.group, offset, 1, 0, 0, is_traffic=False)
         row = tracing.found_row(fetched.batches, offset, fetched.bounds)
         replica = host.replicas.group(partition.group)
         if replica is None or not isinstance(replica.machine, PartitionMachine):
@@ -307,7 +404,8 @@ class MonitoringService:
             queue: group for queue, group in self._view.cluster.image.queue_groups.items()
             if group.topic_id == topic.topic_id
         }  # fmt: skip
-        trace = tracing.RecordTrace(offset, {queue: group.settings.lease_ms for queue, group in queues.items()})
+        moving = {queue for queue, group in queues.items() if group.settings.dead_letter_remove}
+        trace = tracing.RecordTrace(offset, {queue: group.settings.lease_ms for queue, group in queues.items()}, moving)
         is_complete = True
         if queues:
             is_complete = await tracing.scan(
@@ -321,12 +419,13 @@ class MonitoringService:
             tracing.event(at, kind, queues[queue].name, worker, detail)
             for at, queue, kind, worker, detail in trace.events
         ]
-        events += await self._readers(request, context)
+        events += await self._readers(request, row.wall_ms, context)
         events.sort(key=lambda event: event.time.ToMilliseconds())
         now = replica.stamp(self._clock.tick(), self._clock.wall_ms())
         for queue, group in sorted(queues.items()):
             if state := tracing.state_of(replica.machine, QueueId(queue), offset, now):
-                kind = monitoring_pb2.RECORD_EVENT_KIND_STATE
+                kind, last = monitoring_pb2.RECORD_EVENT_KIND_STATE, trace.last_detail(queue)
+                state = last if state == "done" and last in (tracing.DROPPED, tracing.MOVED) else state
                 events.append(tracing.event(self._clock.wall_ms(), kind, group.name, detail=state))
         response = monitoring_pb2.TraceRecordResponse(header=self._view.header(partition.group), events=events)
         if not is_complete:
@@ -334,9 +433,10 @@ class MonitoringService:
         return response
 
     async def _readers(
-        self, request: monitoring_pb2.TraceRecordRequest, context: CallContext
+        self, request: monitoring_pb2.TraceRecordRequest, appended_ms: int, context: CallContext
     ) -> Sequence[monitoring_pb2.RecordEvent]:
-        """The consumer groups that have committed an offset behind the record, as far as the caller may see them."""
+        """The consumer groups that have committed an offset behind the record, as far as the caller may see them. When
+        they read it is not kept: the time of a commit is that of the last one, whatever that was about."""
         calls, own = self._calls, CallContext.starting(context.within(PART_MS), context.caller)
         listing = groups_pb2.ListConsumerGroupsRequest()
         wanted = groups_pb2.TopicPartitions(topic=request.topic, partitions=[request.partition])
@@ -355,49 +455,22 @@ class MonitoringService:
             return ()  # the coordinators do not answer: the rest of the answer is worth having
         names = [group.group for group in listed.groups[:GROUPS_ASKED]]
         found = zip(names, await asyncio.gather(*map(committed, names)), strict=True)
-        return [
-            tracing.event(
-                part.committed_at.ToMilliseconds(), monitoring_pb2.RECORD_EVENT_KIND_READ, name,
-                detail=f"has committed offset {part.offset}",
-            )
+        kind = monitoring_pb2.RECORD_EVENT_KIND_READ
+        events = [
+            tracing.event(appended_ms, kind, name, detail=f"has committed offset {part.offset} by now")
             for name, offsets in found for part in offsets if part.offset > request.offset
         ]  # fmt: skip
-
-    async def search_records(
-        self, request: monitoring_pb2.SearchRecordsRequest, context: CallContext
-    ) -> monitoring_pb2.SearchRecordsResponse:
-        response = await search(self._calls, request, _own(context))
-        response.header.CopyFrom(self._view.controller_header())
-        return response
-
-
-def _own(context: CallContext) -> CallContext:
-    """What this node asks now are calls of its own, though the call may have come its one hop."""
-    return CallContext(context.deadline, context.caller, forwarded=False, patient=context.patient)
-
-
-def _page(
-    request: ListRequest, rows: Iterable[Row], name: Callable[[Row], Any], busiest: Callable[[Row], Any]
-) -> list[Row]:
-    if request.limit > ROWS_MAX:
-        raise InvalidArgument(f"{request.limit} is more than {ROWS_MAX}", field="limit")
-    if request.order == monitoring_pb2.ACTIVITY_ORDER_BUSIEST:
-        ordered = sorted(rows, key=lambda row: (busiest(row), name(row)))
-    else:
-        ordered = sorted(rows, key=name)
-    return ordered[request.skip : request.skip + (request.limit or ROWS)]
+        for event in events:
+            event.time_is_unknown = True
+        return events
 
 
 def _add_topic(row: monitoring_pb2.TopicActivity, part: monitoring_pb2.TopicActivity) -> None:
     for column in (
         "records", "records_in_per_s", "bytes_in_per_s", "records_out_per_s", "bytes_out_per_s", "under_replicated",
+        "stored_bytes", "counted_partitions",
     ):  # fmt: skip
         setattr(row, column, getattr(row, column) + getattr(part, column))
     if part.slowest_group and part.lag_time.ToMilliseconds() >= row.lag_time.ToMilliseconds():
         row.slowest_group, row.lag = part.slowest_group, part.lag
         row.lag_time.CopyFrom(part.lag_time)
-
-
-def _add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActivity) -> None:
-    for column in ("ready", "waiting", "leased", "delayed", "parked", "unseen", "open_breakers"):
-        setattr(row, column, getattr(row, column) + getattr(part, column))

@@ -10,7 +10,7 @@ no worker has settled shows in the group's present state alone.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
@@ -26,6 +26,7 @@ from raftmq.partition.queues.commands import (
     QueueOp,
     Redrive,
     Reserve,
+    Routed,
     Settle,
     SettleKind,
     read_settles,
@@ -46,6 +47,8 @@ SCAN_S = 3.0
 SCAN_BYTES = 1024 * 1024
 """Of one read."""
 
+DROPPED = "dropped from the dead letters"
+MOVED = "dropped from the dead letters, or moved to their topic"
 IN_TRANSACTION = "in a transaction: if that is aborted, it is delivered again"
 
 Kind: TypeAlias = "monitoring_pb2.RecordEventKind.ValueType"
@@ -73,6 +76,8 @@ class RecordTrace:
 
     offset: int
     leases_ms: Mapping[int, int]
+    moves_dead_letters: Container[int] = ()
+    """Queue groups that remove dead letters once they are copied to a topic: the log has the same entry for that."""
     events: list[tuple[int, QueueId, Kind, str, str]] = field(default_factory=list)
     """(wall milliseconds, queue group, kind, worker, detail)."""
     scanned_ms: int = 0
@@ -103,6 +108,12 @@ class RecordTrace:
                 self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_REDRIVEN)
             case Cancel() if self.offset == op.offset:
                 self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_CANCELLED)
+            case Routed() if op.remove and self.offset in op.offsets and op.group in self.leases_ms:
+                detail = MOVED if op.group in self.moves_dead_letters else DROPPED
+                self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_CANCELLED, detail=detail)
+
+    def last_detail(self, group: int) -> str:
+        return next((detail for _, queue, _, _, detail in reversed(self.events) if queue == group), "")
 
     def _settled(self, op: Settle, entry: LogEntry) -> None:
         lease = self._leases.get(op.secret)
@@ -207,5 +218,6 @@ def _described(group: QueueGroup, state: RecordState, offset: int, now: tuple[in
 
 def event(wall_ms: int, kind: Kind, group: str = "", worker: str = "", detail: str = "") -> monitoring_pb2.RecordEvent:
     message = monitoring_pb2.RecordEvent(kind=kind, group=group, worker=worker, detail=detail)
+    message.dropped = kind == monitoring_pb2.RECORD_EVENT_KIND_CANCELLED and detail in (DROPPED, MOVED)
     message.time.FromMilliseconds(wall_ms)
     return message

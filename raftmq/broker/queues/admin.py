@@ -50,7 +50,7 @@ KEYS_MAX = 1_000
 KEYS_BYTES_MAX = 16 * 1024 * 1024
 """Of the requests to all partitions together, each of which has all the keys."""
 
-_STATES = {
+STATES = {
     queue_pb2.MessageState.Value(f"MESSAGE_STATE_{state.name}"): state
     for state in (RecordState.READY, RecordState.LEASED, RecordState.DELAYED, RecordState.PARKED)
 }
@@ -143,7 +143,7 @@ class QueueAdminMethods:
 
     def _peek_target(self, request: queue_pb2.PeekRequest) -> Target:
         partition = self._partition(request)
-        if request.state not in _STATES:
+        if request.state not in STATES:
             raise InvalidArgument(f"{request.state} is no state to look at", field="state")
         expect_at_most(PEEK_MAX, request.max_messages, "max_messages")
         expect_at_most(OFFSET_MAX, request.offset, "offset")
@@ -152,11 +152,11 @@ class QueueAdminMethods:
 
     async def peek(self, request: queue_pb2.PeekRequest, _context: CallContext) -> queue_pb2.PeekResponse:
         partition, _, group = await self._leader(request)
-        asked = PeekRequest(_STATES[request.state], request.offset, request.max_messages or PEEK_DEFAULT)
+        asked = PeekRequest(STATES[request.state], request.offset, request.max_messages or PEEK_DEFAULT)
         peeked, next_offset = await group.peek(asked)
         return queue_pb2.PeekResponse(
             header=self._view.header(partition.group),
-            messages=[_peeked_to_proto(message) for message in peeked],
+            messages=[peeked_to_proto(message) for message in peeked],
             next_offset=next_offset,
         )
 
@@ -453,7 +453,7 @@ def _counts(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
     return counts
 
 
-def _peeked_to_proto(peeked: Peeked) -> queue_pb2.PeekedMessage:
+def peeked_to_proto(peeked: Peeked) -> queue_pb2.PeekedMessage:
     message = queue_pb2.PeekedMessage(
         offset=peeked.offset,
         record=peeked.record,

@@ -1,0 +1,146 @@
+"""Looks through a range of one partition for records, and joins what was found in several partitions to a page."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from heapq import merge
+from itertools import islice
+
+from raftmq.errors import DataLoss, OffsetOutOfRange
+from raftmq.v1 import broker_pb2, monitoring_pb2, types_pb2
+
+NEWEST, NEWEST_MAX = 10_000, 100_000
+LIMIT, LIMIT_MAX = 100, 1_000
+STEP_FIRST, STEP_MAX = 8, 2_000
+"""Records that are looked at in one step. Steps begin small, as nobody knows yet how large records are."""
+LISTED_BYTES = 8 * 1024 * 1024
+"""A search that every record fits takes no further step after so many bytes: a shorter page costs less."""
+
+Read = Callable[[int], Awaitable[broker_pb2.FetchResponse]]
+"""Some plain records of the partition, from an offset on."""
+
+
+class Scan:
+    """One search in one partition. Whenever it ends, what it found and `rest` together cover the range."""
+
+    def __init__(self, search: monitoring_pb2.SearchRecordsRequest, read: Read, deadline: float) -> None:
+        """`search`: with one range, which has an end. `deadline`: by the event loop's clock."""
+        self._search = search
+        self._read = read
+        self._deadline = deadline
+        self._key = search.key if search.HasField("key") else None
+        self._text = search.text.encode()
+        self._bytes = 0
+
+    async def run(self) -> monitoring_pb2.ScanPartitionResponse:
+        search, limit = self._search, self._search.limit or LIMIT
+        response = monitoring_pb2.ScanPartitionResponse(rest=search.ranges[0])
+        rest, step, left = response.rest, STEP_FIRST, search.newest or NEWEST
+        is_listing = self._key is None and not self._text
+        while rest.first < rest.end and left and len(response.records) < limit:
+            size = min(step, left, rest.end - rest.first)
+            first = rest.first if search.oldest_first else rest.end - size
+            part = await self._step(first, first + size)
+            if part is None:
+                break
+            found, searched = part
+            response.records.extend(found if search.oldest_first else reversed(found))
+            response.searched += searched
+            rest.first, rest.end = (first + size, rest.end) if search.oldest_first else (rest.first, first)
+            if searched or not is_listing:  # gaps, as compaction leaves them, do not make a page empty
+                left -= size
+            step = min(4 * step, STEP_MAX if searched or not is_listing else NEWEST_MAX)
+            if is_listing and self._bytes >= LISTED_BYTES / 2:
+                break
+        take_back(response, limit, oldest_first=search.oldest_first)
+        return response
+
+    async def _step(self, offset: int, end: int) -> tuple[list[monitoring_pb2.FoundRecord], int] | None:
+        """What fits, by offset, and how many were looked at. None: the time is over."""
+        found: list[monitoring_pb2.FoundRecord] = []
+        searched = 0
+        while offset < end:
+            if asyncio.get_running_loop().time() >= self._deadline:
+                return None
+            try:
+                answer = await self._read(offset)
+            except DataLoss as loss:  # bytes that are no records: go on behind them
+                offset = int(loss.metadata.get("next_offset", end))
+                continue
+            except OffsetOutOfRange as error:  # removed meanwhile
+                start = int(error.metadata.get("log_start_offset", end))
+                offset = start if start > offset else end
+                continue
+            for stored in answer.records:
+                if stored.offset >= end:
+                    break
+                searched += 1
+                if self._fits(stored.record):
+                    found.append(self._found(stored))
+            if answer.next_offset <= offset:
+                break
+            offset = answer.next_offset  # behind what was left out, too
+            await asyncio.sleep(0)
+        return found, searched
+
+    def _fits(self, record: types_pb2.Record) -> bool:
+        if self._key is not None and not (record.key == self._key and record.HasField("key")):
+            return False
+        return not self._text or has_text(record, self._text)
+
+    def _found(self, stored: types_pb2.StoredRecord) -> monitoring_pb2.FoundRecord:
+        size = len(stored.record.value)
+        self._bytes += size
+        shown = types_pb2.StoredRecord(
+            offset=stored.offset,
+            append_time_ms=stored.append_time_ms,
+            record=preview(stored.record, self._search.preview_bytes),
+        )
+        return monitoring_pb2.FoundRecord(partition=self._search.ranges[0].partition, record=shown, value_bytes=size)
+
+
+def has_text(record: types_pb2.Record, text: bytes) -> bool:
+    """Whether key, value or a header's value has `text` in it."""
+    return text in record.value or text in record.key or any(text in header.value for header in record.headers)
+
+
+def preview(record: types_pb2.Record, size: int) -> types_pb2.Record:
+    """The first `size` bytes of key and value, and no headers. 0: `record` itself."""
+    if not size:
+        return record
+    return types_pb2.Record(
+        key=record.key[:size] if record.HasField("key") else None,
+        value=record.value[:size] if record.HasField("value") else None,
+        timestamp_ms=record.timestamp_ms,
+    )
+
+
+def take_back(scan: monitoring_pb2.ScanPartitionResponse, kept: int, *, oldest_first: bool) -> None:
+    """Leave `kept` records in `scan`: the others belong to its rest again."""
+    if len(scan.records) > kept:
+        if oldest_first:
+            scan.rest.first = scan.records[kept].record.offset
+        else:
+            scan.rest.end = scan.records[kept].record.offset + 1
+        del scan.records[kept:]
+
+
+def page(
+    scans: Sequence[monitoring_pb2.ScanPartitionResponse], limit: int, *, oldest_first: bool
+) -> monitoring_pb2.SearchRecordsResponse:
+    """The first `limit` records of all `scans`, by time, and where to go on. Changes `scans`."""
+    by_time = merge(
+        *(scan.records for scan in scans),
+        key=lambda found: (found.record.append_time_ms, found.partition, found.record.offset),
+        reverse=not oldest_first,
+    )
+    response = monitoring_pb2.SearchRecordsResponse(
+        records=list(islice(by_time, limit)), searched=sum(scan.searched for scan in scans)
+    )
+    shown = [found.partition for found in response.records]
+    for scan in scans:
+        take_back(scan, shown.count(scan.rest.partition), oldest_first=oldest_first)
+        if scan.rest.first < scan.rest.end:
+            response.rest.append(scan.rest)
+    return response

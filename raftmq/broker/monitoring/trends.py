@@ -1,0 +1,58 @@
+"""What only time tells of queue groups: whether dead letters grow, and since when nobody works."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable, Mapping
+from dataclasses import dataclass, field
+
+from raftmq.frozen import frozen
+
+SAMPLES = 60
+"""Ten minutes."""
+
+
+@frozen
+class QueueSample:
+    """Of one queue group in one partition."""
+
+    parked: int
+    is_idle: bool
+    """Messages are ready, and no worker has any."""
+    done: int
+
+
+@dataclass(slots=True)
+class _Past:
+    done: int
+    idle_since: int | None = None
+    parked: deque[int] = field(default_factory=lambda: deque(maxlen=SAMPLES))
+
+
+class QueueTrends:
+    """As far as this node has led the partition: a new leader begins anew."""
+
+    def __init__(self) -> None:
+        self._past: dict[Hashable, _Past] = {}
+
+    def add(self, tick: int, samples: Mapping[Hashable, QueueSample]) -> None:
+        """What is not among `samples` is forgotten."""
+        self._past = {key: self._past.get(key) or _Past(sample.done) for key, sample in samples.items()}
+        for key, sample in samples.items():
+            past = self._past[key]
+            if not sample.is_idle or sample.done != past.done:
+                past.idle_since = None
+            elif past.idle_since is None:
+                past.idle_since = tick
+            past.done = sample.done
+            past.parked.append(sample.parked)
+
+    def parked_lately(self, key: Hashable, now: QueueSample) -> int:
+        past = self._past.get(key)
+        return 0 if past is None else max(0, now.parked - min(past.parked))
+
+    def unattended_ms(self, key: Hashable, now: QueueSample, tick: int) -> int:
+        past = self._past.get(key)
+        if past is None or past.idle_since is None or not now.is_idle or now.done != past.done:
+            return 0
+        return tick - past.idle_since
