@@ -155,6 +155,14 @@ class TopicSettings(_WithDepth):
         50, COUNT, high=100, since=10,
         help="With `compact`: how much of a partition has to be new before replaced records are removed again.",
     )  # fmt: skip
+    amqp_settings: str = setting(
+        "", TEXT, high=8_192, since=11,
+        help="What RabbitMQ's clients have declared a queue with, and raftmq has no setting for.",
+    )  # fmt: skip
+    unused_ms: int = setting(
+        0, MILLISECONDS, high=AGE_MAX_MS, since=11,
+        help="The topic is deleted, with its records, once nobody has read it for so long; 0: never.",
+    )  # fmt: skip
 
     @property
     def compacts(self) -> bool:
@@ -306,6 +314,17 @@ class QueueSettings(_WithDepth):
         False, BOOL, since=11,
         help="Only one worker gets the messages of a partition; the others wait for their turn.",
     )  # fmt: skip
+
+    @property
+    def has_dead_letters(self) -> bool:
+        """Whether parked messages are sent somewhere."""
+        return bool(self.dead_letter_topic or self.dead_letter_exchange)
+
+    @property
+    def drops_exactly(self) -> bool:
+        """Whether the limit on number and size holds for every grant, and not only after a second or so."""
+        is_limited = bool(self.max_depth_records or self.max_depth_bytes)
+        return is_limited and not self.depth_counts_leased and self.overflow == "drop_oldest"
 
 
 TOPIC_SETTINGS = Schema(TopicSettings)

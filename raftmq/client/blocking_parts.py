@@ -148,6 +148,7 @@ class BlockingAdmin(_Part[Admin]):
     """See `Admin`."""
 
     create_topic = waited(Admin.create_topic)
+    create_topics = waited(Admin.create_topics)
     alter_topic = waited(Admin.alter_topic)
     delete_topic = waited(Admin.delete_topic)
     delete_records = waited(Admin.delete_records)
@@ -247,6 +248,7 @@ class BlockingQueues(_Part[Queues]):
     redrive = waited(Queues.redrive)
     drop_parked = waited(Queues.drop_parked)
     find_processed = waited(Queues.find_processed)
+    purge = waited(Queues.purge)
     seek = waited(Queues.seek)
     resume = waited(Queues.resume)
     cancel_scheduled = waited(Queues.cancel_scheduled)

@@ -74,7 +74,9 @@ class QueueMessage:
         """Identifies the lease: other processes may pass it to `Queues.settle` until the lease runs out."""
         self.key: bytes | None = record.key if record.HasField("key") else None
         self.value: bytes | None = record.value if record.HasField("value") else None
-        self.headers = tuple((header.name, header.value) for header in record.headers)
+        self.headers = (
+            tuple([(header.name, header.value) for header in headers[:]]) if (headers := record.headers) else ()
+        )
         self.timestamp_ms = record.timestamp_ms or None
         """The producer's time in milliseconds since the Unix epoch; None: the producer set none."""
         self.append_time_ms = wire.append_time_ms
@@ -145,7 +147,7 @@ class QueueMessage:
 
     @_verdict
     async def release(self) -> None:
-        """Let the message be delivered again at once. This does not count as a failure."""
+        """Let the message be delivered again at once. This counts as a delivery, not as a failure."""
         await self._settle(SettleKind.RELEASE)
 
     @_verdict
@@ -173,6 +175,15 @@ class QueueMessage:
         if refused:
             raise refused[0]
         self.delivery.lease.length_ms, self.delivery.lease.since = left_ms, began
+
+    async def _give_back(self) -> None:
+        """Release the message, which the program has not seen: that counts as no delivery."""
+        try:
+            await self._worker._settler(self.partition).give_back(self.token)
+        except BaseException as failure:
+            self._failed(failure)
+            raise
+        self.settled()
 
     async def _settle(
         self,

@@ -22,7 +22,7 @@ from raftmq.frozen import frozen
 from raftmq.ids import NodeId, ReplicaId
 from raftmq.metadata.access import RulesSet
 from raftmq.metadata.events import ClusterVersionRaised, Event, PartitionsAdded, TopicAltered, TopicCreated
-from raftmq.metadata.exchanges import ExchangeEvent
+from raftmq.metadata.exchanges import BindingAdded, ExchangeDeclared, ExchangeEvent
 from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.metadata.quota import QuotaEvent
@@ -53,6 +53,7 @@ NEW_CLUSTER = 1
 OFFSETS_EXPIRE = 2  # coordinators may let groups without members expire
 PARKINGS_NAMED = 3  # leaders may propose commands of version 3 (``partition.commands.PARKINGS_VERSION``)
 DRAIN_SHARED = 4  # and of version 4; before, each partition's share of a drain rate is rounded up
+SWEEPS = 11  # leaders may propose commands of version 8: purges of queues, and releases that count as no delivery
 QUEUE_RULES = 6  # and of version 6; before, partitions apply older rules
 USERS = 7  # users may sign in with a password, and have rules
 KAFKA = 7  # leaders may append batches of ``CODEC_KAFKA``, and keep members of groups that speak Kafka's protocol
@@ -70,6 +71,10 @@ def needed_for(event: Event) -> int:
     """The lowest cluster version in which leaders may propose `event`."""
     if isinstance(event, QueueGroupSet):
         return max(2, QUEUE_GROUP_SETTINGS.since(event.settings))
+    if (isinstance(event, ExchangeDeclared) and event.label) or (
+        isinstance(event, BindingAdded) and event.binding.label
+    ):
+        return AMQP
     if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
         return 2
     if isinstance(event, SessionEnded):
@@ -81,7 +86,7 @@ def needed_for(event: Event) -> int:
     if isinstance(event, TopicCreated) and event.kind is not TopicKind.RECORDS:
         return 2 if event.kind is TopicKind.CONSUMER_GROUPS else TRANSACTIONS
     if isinstance(event, TopicCreated) and event.name.startswith("__"):
-        return UNDERSCORES
+        return max(UNDERSCORES, TOPIC_SETTINGS.since(event.settings))
     return TOPIC_SETTINGS.since(event.settings) if isinstance(event, TopicCreated | TopicAltered) else 1
 
 

@@ -8,15 +8,24 @@ partition's log (``replica.queueing``).
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raftmq.access.rules import is_own
-from raftmq.errors import InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownQueueGroup, UnknownTopic
+from raftmq.errors import (
+    InvalidArgument,
+    PreconditionFailed,
+    RaftmqError,
+    UnexpectedVersion,
+    UnknownQueueGroup,
+    UnknownTopic,
+)
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId
-from raftmq.metadata.checks import check_name, fits, with_changes, without
+from raftmq.metadata.checks import check_name, fits, present
+from raftmq.metadata.exchanges import check_routing_key
+from raftmq.metadata.maps import with_changes, without
 from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
 
 if TYPE_CHECKING:
@@ -60,7 +69,6 @@ class QueueGroupDeleted:
 
 
 QueueGroupEvent = QueueGroupSet | QueueGroupDeleted
-QueueGroups = Mapping[int, QueueGroupRecord]
 
 
 @frozen
@@ -80,7 +88,7 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
     UnknownTopic, UnexpectedVersion, or PreconditionFailed (the topic has too many groups)."""
     check_group_name(request.name)
     topic_id = _topic_id(image, request.topic)
-    known = find(image.queue_groups, topic_id, request.name)
+    known = find(image, topic_id, request.name)
     version = 0 if known is None else known.version
     if known is not None and request.only_new:
         return []
@@ -93,7 +101,7 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
     check_settings(request.settings)
     if known is not None:
         _check_unalterable(known.settings, request.settings)
-    elif sum(group.topic_id == topic_id for group in image.queue_groups.values()) >= GROUPS_OF_TOPIC_MAX:
+    elif len(image.queue_groups_of(topic_id)) >= GROUPS_OF_TOPIC_MAX:
         raise PreconditionFailed(f"the topic has {GROUPS_OF_TOPIC_MAX} groups already", field="group")
     _check_dead_letters(image, request)
     if known is not None and known.settings == request.settings:
@@ -102,9 +110,26 @@ def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSe
     return [QueueGroupSet(number, topic_id, request.name, request.settings)]
 
 
+def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, QueueSettings]]) -> list[QueueGroupSet]:
+    """Create the groups of a topic that has none yet. Raises as ``set_group``, with fields of CreateTopicRequest."""
+    if len(groups) > GROUPS_OF_TOPIC_MAX:
+        raise InvalidArgument(f"{len(groups)} of them, at most {GROUPS_OF_TOPIC_MAX}", field="queue_groups")
+    decided: dict[str, QueueGroupSet] = {}
+    for position, (name, settings) in enumerate(groups):
+        try:
+            if name in decided:
+                raise InvalidArgument(f"group {name} is named twice", field="group")
+            (event,) = set_group(image, SetQueueGroup(topic, name, settings))
+        except RaftmqError as error:
+            error.field = f"queue_groups[{position}].{'name' if error.field == 'group' else error.field}"
+            raise
+        decided[name] = replace(event, id=event.id + position)
+    return list(decided.values())
+
+
 def delete_group(image: MetadataImage, topic: str, name: str) -> list[QueueGroupDeleted]:
     """Raises UnknownTopic or UnknownQueueGroup."""
-    known = find(image.queue_groups, _topic_id(image, topic), name)
+    known = find(image, _topic_id(image, topic), name)
     if known is None:
         raise UnknownQueueGroup(f"topic {topic} has no queue group {name[:249]!r}", field="group")
     return [QueueGroupDeleted(known.id)]
@@ -117,9 +142,9 @@ def _topic_id(image: MetadataImage, name: str) -> int:
     return topic.topic_id
 
 
-def find(groups: QueueGroups, topic_id: int, name: str) -> QueueGroupRecord | None:
+def find(image: MetadataImage, topic_id: int, name: str) -> QueueGroupRecord | None:
     """Find a topic's group by its name."""
-    return next((group for group in groups.values() if group.topic_id == topic_id and group.name == name), None)
+    return next((group for group in image.queue_groups_of(topic_id) if group.name == name), None)
 
 
 def check_group_name(name: str) -> None:
@@ -133,13 +158,22 @@ def check_settings(settings: QueueSettings) -> None:
     QUEUE_GROUP_SETTINGS["backoff_max_ms"].check(settings.backoff_max_ms, "settings.", low=settings.backoff_first_ms)
     if not _FAIR_BY.fullmatch(settings.fair_by):
         raise InvalidArgument('is neither "key" nor "header:NAME"', field="settings.fair_by")
+    if settings.dead_letter_exchange:
+        check_name(settings.dead_letter_exchange, "settings.dead_letter_exchange", "an exchange")
+        check_routing_key(settings.dead_letter_routing_key, "settings.dead_letter_routing_key")
+        if settings.dead_letter_topic:
+            raise InvalidArgument("dead letters go to a topic or an exchange", field="settings.dead_letter_exchange")
+    elif settings.dead_letter_routing_key:
+        raise InvalidArgument(
+            "is required where dead letters have a routing key", field="settings.dead_letter_exchange"
+        )
 
 
 def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
     """Raises InvalidArgument, UnknownTopic."""
     name, field = request.settings.dead_letter_topic, "settings.dead_letter_topic"
     if not name:
-        if request.settings.dead_letter_remove:
+        if request.settings.dead_letter_remove and not request.settings.dead_letter_exchange:
             raise InvalidArgument("is required to remove what is copied to it", field=field)
     elif name == request.topic:
         raise InvalidArgument("is the group's own topic: what failed would be handed out once more", field=field)
@@ -165,8 +199,8 @@ def _comes_back(image: MetadataImage, request: SetQueueGroup) -> bool:
             return True
         if name not in seen and name in image.topics:
             seen.add(name)
-            topic_id, groups = image.topics[name].topic_id, image.queue_groups.values()
-            ahead += [group.settings.dead_letter_topic for group in groups if group.topic_id == topic_id]
+            groups = image.queue_groups_of(image.topics[name].topic_id)
+            ahead += [group.settings.dead_letter_topic for group in groups]
     return False
 
 
@@ -184,8 +218,8 @@ def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> Metadata
     """Return the image after `event`. Raises PoisonEntry if the event contradicts it."""
     known, next_id = image.queue_groups.get(event.id), image.next_queue_group_id
     if isinstance(event, QueueGroupDeleted):
-        fits(known is not None, event)
-        return replace(image, queue_groups=without(image.queue_groups, [event.id]))
+        index = _indexed(image, present(known, event), is_gone=True)
+        return replace(image, queue_groups=without(image.queue_groups, [event.id]), queue_groups_by_topic=index)
     if known is None:
         fits(event.id == next_id, event)
         next_id += 1
@@ -193,4 +227,21 @@ def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> Metadata
     else:
         fits((known.topic_id, known.name) == (event.topic_id, event.name), event)
         group = replace(known, settings=event.settings, version=known.version + 1)
-    return replace(image, queue_groups=with_changes(image.queue_groups, {event.id: group}), next_queue_group_id=next_id)
+    return replace(
+        image,
+        queue_groups=with_changes(image.queue_groups, {event.id: group}),
+        queue_groups_by_topic=_indexed(image, group),
+        next_queue_group_id=next_id,
+    )
+
+
+def _indexed(
+    image: MetadataImage, group: QueueGroupRecord, *, is_gone: bool = False
+) -> Mapping[int, tuple[QueueGroupRecord, ...]]:
+    """The groups of each topic, with `group` as it is now."""
+    groups = {known.id: known for known in image.queue_groups_of(group.topic_id)} | {group.id: group}
+    if is_gone:
+        del groups[group.id]
+    if not groups:
+        return without(image.queue_groups_by_topic, [group.topic_id])
+    return with_changes(image.queue_groups_by_topic, {group.topic_id: tuple(groups.values())})

@@ -276,7 +276,7 @@ def progress(
 def declared_name(topic: TopicRecord) -> str:
     """The name by which RabbitMQ's clients have declared `topic` as a queue; empty: they have not."""
     try:
-        name = json.loads(getattr(topic.settings, "amqp_settings", "") or "{}")["name"]
+        name = json.loads(topic.settings.amqp_settings or "{}")["name"]
     except (ValueError, LookupError, TypeError, RecursionError):
         return ""
     return name.encode(errors="replace").decode() if isinstance(name, str) else ""

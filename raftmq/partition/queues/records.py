@@ -5,14 +5,16 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Iterator
+from functools import lru_cache
+from itertools import islice
 from typing import Any, NamedTuple
 
 from raftmq.frozen import frozen
 from raftmq.ids import WallMs
 from raftmq.internal.v1 import queues_pb2
 from raftmq.partition.queues.offset_set import WIDTH as PAGE
-from raftmq.partition.queues.offset_set import OffsetSet
-from raftmq.protobuf import from_message, to_fields
+from raftmq.partition.queues.offset_set import OffsetSet, members
+from raftmq.protobuf import from_message
 
 # -- attributes --------------------------------------------------------------------------------------------------------
 
@@ -134,6 +136,13 @@ class ParkedRecord:
     """It was copied to the dead-letter topic."""
 
 
+@lru_cache(16)
+def _parked_row(reason: str, error: str, log_tick: int, wall_ms: int, routed: bool) -> bytes:
+    """Thousands that are parked at once have the same."""
+    row = queues_pb2.QueueParkedRow(reason=reason, error=error, log_tick=log_tick, wall_ms=wall_ms, routed=routed)
+    return row.SerializeToString()
+
+
 class Parked:
     """The parked records of a group. Many have the same cause: each text is kept once, with how many have it."""
 
@@ -155,6 +164,10 @@ class Parked:
             return None
         reason, error = self._texts[self._cause[offset]]
         return ParkedRecord(reason, error, self._log_tick[offset], WallMs(self._wall_ms[offset]), offset in self.routed)
+
+    def tick(self, offset: int) -> int | None:
+        """The log tick at which it was parked; None: it is not."""
+        return self._log_tick[offset] if offset in self.offsets else None
 
     def add(self, offset: int, record: ParkedRecord) -> None:
         text = (record.reason, record.error)
@@ -178,15 +191,15 @@ class Parked:
         self.changed.add(offset)
         return True
 
-    def unrouted(self, first: int, most: int) -> list[int]:
-        """Up to `most` of those that were not copied yet, from an offset on, ascending."""
+    def unrouted(self, first: int, most: int, without: OffsetSet | None = None) -> list[int]:
+        """Up to `most` of those that were not copied yet, and are not in `without`, from an offset on, ascending."""
         found: list[int] = []
         for page in self.offsets.pages():
-            base = page * PAGE
-            bits = (self.offsets.page(page) & ~self.routed.page(page)) >> max(0, first - base) << max(0, first - base)
-            while bits and len(found) < most:
-                found.append(base + (bits & -bits).bit_length() - 1)
-                bits &= bits - 1
+            before = max(0, first - page * PAGE)
+            bits = self.offsets.page(page) & ~self.routed.page(page) & ~(without.page(page) if without else 0)
+            found += islice(members(page, bits >> before << before), most - len(found))
+            if len(found) == most:
+                break
         return found
 
     def remove(self, offset: int) -> None:
@@ -204,8 +217,10 @@ class Parked:
 
     def encode(self, offset: int) -> bytes | None:
         """The row of a record; None: it is not parked."""
-        record = self.get(offset)
-        return None if record is None else queues_pb2.QueueParkedRow(**to_fields(record)).SerializeToString()
+        if offset not in self.offsets:
+            return None
+        texts = self._texts[self._cause[offset]]
+        return _parked_row(*texts, self._log_tick[offset], self._wall_ms[offset], offset in self.routed)
 
     @staticmethod
     def decode(value: bytes) -> ParkedRecord:
