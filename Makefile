@@ -6,7 +6,7 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 PROTOS := $(shell find proto -name '*.proto')
 
-.PHONY: help demo test slow sim mutants fuzz bench soak chaos toxiproxy verify fix proto clean
+.PHONY: help demo test slow sim mutants fuzz bench soak chaos toxiproxy verify fix proto console clean
 
 help: ## List the verbs
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "make %-9s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -89,12 +89,24 @@ $(TOXIPROXY):
 		GOBIN=$$PWD/.tools/bin .tools/go/bin/go install $(TOXIPROXY_SERVER); }
 	@mv .tools/bin/server $@
 
-verify: $(STAMP) ## Check style, types, layers and protocol files; edits nothing
+WEB := raftmq/console/web
+WEB_STAMP := $(WEB)/node_modules/.package-lock.json
+
+$(WEB_STAMP): $(WEB)/package-lock.json
+	@command -v npm >/dev/null || { echo "the console's page is built and checked by Node 20.19 or newer, with npm" >&2; exit 1; }
+	@cd $(WEB) && npm ci --silent --ignore-scripts
+	@touch $@
+
+console: $(WEB_STAMP) ## Format, check and build the console's page; needs Node
+	@cd $(WEB) && npm run --silent build
+
+verify: $(STAMP) $(WEB_STAMP) ## Check style, types, layers, protocol files and the console's page; edits nothing
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
 	$(BIN)/buf lint proto
+	cd $(WEB) && npm run --silent check
 
 fix: $(STAMP) ## Format, and fix what can be fixed by itself
 	$(BIN)/ruff check --fix .
@@ -108,4 +120,4 @@ proto: $(STAMP) ## Generate the Python stubs, and the descriptor set of the API,
 		--descriptor_set_out=raftmq/v1/descriptors.binpb $(sort $(wildcard proto/raftmq/v1/*.proto))
 
 clean: ## Remove what was generated or downloaded, never data
-	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis *.egg-info
+	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis *.egg-info $(WEB)/node_modules

@@ -26,7 +26,7 @@ CHANGES: dict[str, Any] = {
     "delete_consumer_group": {"group": "g"}, "declare_exchange": {"name": "events"},
     "delete_exchange": {"name": "events"}, "bind": BINDING, "unbind": BINDING, "drain_node": {"node_id": 1},
     "add_node": {"node_id": 1}, "move_replica": {"topic": "orders"}, "transfer_leader": {"topic": "orders"},
-    "balance": {}, "cancel_operation": {"operation_id": 1}, "abort_transaction": {"id": "t"},
+    "purge": QUEUE, "balance": {}, "cancel_operation": {"operation_id": 1}, "abort_transaction": {"id": "t"},
 }  # fmt: skip
 
 

@@ -251,7 +251,7 @@ async def test_a_group_that_has_too_much_before_it_loses_messages_and_says_how_m
 @pytest.mark.integration
 async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) -> None:
     tried = await command("group", "reset", "readers", "--topic", "jobs", "--to", "2", "--dry-run")
-    assert (tried.code, tried.err) == (OK, "nothing was changed\n")
+    assert (tried.code, tried.err.splitlines()[-1]) == (OK, "nothing was changed")
     assert cells(tried) == [["partition", "before", "after"], ["jobs/0", "-", "2"], ["jobs/1", "-", "0"]]
     none = await command("group", "list")
     assert (none.code, none.out, none.err) == (OK, "", "no groups\n")

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 
 import pytest
 from playwright.async_api import Page, async_playwright, expect
@@ -52,11 +53,20 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 @pytest.fixture
 async def page(api: Api, chromium: str) -> AsyncIterator[Page]:
-    """A window of 1440 by 900, for the console of node 1. A script that fails, that the page's own rules forbid, or a
-    request to anybody else fails the test."""
+    """For the console of node 1."""
+    async with window(chromium, api.address) as page:
+        yield page
+
+
+@asynccontextmanager
+async def window(chromium: str, address: str) -> AsyncIterator[Page]:
+    """Of 1440 by 900. A script that fails, that the page's own rules forbid, or a request to anybody else fails the
+    test. Closed clusters of tests have an authority of their own, which the browser does not know."""
     async with async_playwright() as playwright:
         browser = await playwright.chromium.connect_over_cdp(chromium)
-        page = await browser.new_page(base_url=api.address, viewport={"width": 1440, "height": 900})
+        page = await browser.new_page(
+            base_url=address, ignore_https_errors=True, viewport={"width": 1440, "height": 900}
+        )
         faults: list[str] = []
         page.on("pageerror", lambda error: faults.append(str(error)))
         page.on("console", lambda line: faults.append(line.text) if "Content Security" in line.text else None)

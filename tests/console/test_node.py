@@ -140,6 +140,7 @@ async def test_plans_are_refused_when_things_have_changed(api: Api) -> None:
             await apply(api, outdated)
     described = (await api("Monitoring.DescribeSettings", ofQueueGroups=True, **queue))["settings"]
     assert QUEUE_GROUP_SETTINGS.parse(f"{one['name']}={one['value']}" for one in described)["paused"] is True
+    assert await apply(api, await plan(api, purge=queue)) == "3 messages are purged."
     for change in ({"closeBreaker": queue}, {"transferLeader": {"topic": "-mails", "toNodeId": 2}}, {"balance": {}}):
         await plan(api, **change)
 

@@ -18,6 +18,7 @@ from raftmq.v1 import monitoring_pb2 as wire
 from raftmq.v1.transactions_pb2 import TransactionListing
 from tests.monitoring.test_explaining import snapshot
 
+KEY = (1, 7)
 LONG, SHORT = timedelta(minutes=40), timedelta(seconds=20)
 
 
@@ -96,12 +97,12 @@ def test_a_stuck_group_is_told_from_a_slow_one(members: int, lag: Lag, committed
 
 def test_dead_letters_grow_for_ten_minutes_and_a_queue_is_unattended_until_something_is_done() -> None:
     trends, now = QueueTrends(), QueueSample(parked=7, is_idle=True, done=1)
-    trends.add(0, {"q": replace(now, parked=2)})
+    trends.add(0, {KEY: replace(now, parked=3, recent=1)})
     for tick in range(1, SAMPLES):
-        trends.add(tick, {"q": now})
-    assert (trends.parked_lately("q", now), trends.unattended_ms("q", now, 100)) == (5, 100)
-    trends.add(SAMPLES, {"q": now})
-    assert (trends.parked_lately("q", now), trends.unattended_ms("q", replace(now, done=2), 100)) == (0, 0)
+        trends.add(tick, {KEY: now})
+    assert (trends.parked_lately(KEY, now), trends.unattended_ms(KEY, now, 100)) == (5, 100)
+    trends.add(SAMPLES, {KEY: now})
+    assert (trends.parked_lately(KEY, now), trends.unattended_ms(KEY, replace(now, done=2), 100)) == (0, 0)
 
 
 @pytest.mark.parametrize(

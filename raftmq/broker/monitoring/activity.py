@@ -7,6 +7,7 @@ import json
 import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import islice
 
 from raftmq.access.permissions import Sees, everything
 from raftmq.access.rules import Resource
@@ -14,7 +15,7 @@ from raftmq.broker.group_admin import Lag
 from raftmq.broker.monitoring.concerns import note
 from raftmq.broker.monitoring.explaining_groups import BEHIND_MS, is_stuck
 from raftmq.broker.monitoring.history import INTERVAL_MS, History
-from raftmq.broker.monitoring.trends import QueueSample, QueueTrends
+from raftmq.broker.monitoring.trends import SAMPLES, QueueSample, QueueTrends
 from raftmq.consumer_groups.group import ConsumerGroup
 from raftmq.consumer_groups.types import TopicPartition
 from raftmq.controller.controller import Controller
@@ -24,7 +25,7 @@ from raftmq.ids import GroupId
 from raftmq.measure import Spread
 from raftmq.metadata.image import MetadataImage, TopicRecord
 from raftmq.partition.machine import PartitionMachine
-from raftmq.partition.queues.group import GroupCounts, QueueGroup
+from raftmq.partition.queues.group import GroupCounts, QueueGroup, RecordState
 from raftmq.ports import Clock
 from raftmq.records.state import TopicKind
 from raftmq.replica.append import Flow, Traffic
@@ -36,6 +37,8 @@ from raftmq.v1 import monitoring_pb2
 KnownLags = Callable[[], Sequence[tuple[str, str, int, Lag]]]
 """(group, topic, partition, lag) of consumer groups that this node coordinates, as of the last seconds."""
 ACKNOWLEDGED_WITHIN = 0.99
+LETTERS_DATED = 1_000
+"""Dead letters of a partition whose age a new leader looks at."""
 
 
 @frozen
@@ -119,7 +122,7 @@ class Activity:
         self.rates = rates
         usage, last = self.measure(), self._usage
         self._usage = usage
-        queues = {key: _sample(GroupCounts.of(group), machine) for key, group, machine, _ in self._led_queues()}
+        queues = {key: self._sample(key, group, machine) for key, group, machine, _ in self._led_queues()}
         self._trends.add(now, queues)
         spread = self._traffic.acknowledgement.spread()
         values = {
@@ -203,7 +206,7 @@ class Activity:
         found: dict[int, monitoring_pb2.QueueActivity] = {}
         for key, group, machine, replica in self._led_queues():
             known, counts = image.queue_groups[key[0]], GroupCounts.of(group)
-            sample = _sample(counts, machine)
+            sample = self._sample(key, group, machine)
             part = monitoring_pb2.QueueActivity(
                 topic=image.groups[replica.id][0], group=known.name, paused=known.settings.paused, ready=counts.ready,
                 waiting=counts.waiting, leased=counts.leased, delayed=counts.delayed, parked=counts.parked,
@@ -215,6 +218,15 @@ class Activity:
             if found.setdefault(known.id, part) is not part:
                 add_queue(found[known.id], part)
         return list(found.values())
+
+    def _sample(self, key: tuple[int, int], group: QueueGroup, machine: PartitionMachine) -> QueueSample:
+        parked, recent = len(group.parked.offsets), 0
+        if not self._trends.knows(key):
+            since_ms = self._clock.wall_ms() - SAMPLES * INTERVAL_MS
+            letters = map(group.parked.get, islice(group.offsets_in(RecordState.PARKED), LETTERS_DATED))
+            recent = sum(letter is not None and letter.wall_ms >= since_ms for letter in letters)
+        ready = group.ready + machine.last_stable_offset - group.frontier
+        return QueueSample(parked, ready > 0 and not group.leases.outstanding, group.closed + parked, recent)
 
     def _led_queues(self) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
         """Each queue group in each partition that is led here, first the numbers of the two."""
@@ -243,11 +255,6 @@ class Activity:
         return group if group is not None and group.is_leader else None
 
 
-def _sample(counts: GroupCounts, machine: PartitionMachine) -> QueueSample:
-    ready = counts.ready + machine.last_stable_offset - counts.frontier
-    return QueueSample(counts.parked, ready > 0 and not counts.leased, counts.closed + counts.parked)
-
-
 def add_queue(row: monitoring_pb2.QueueActivity, part: monitoring_pb2.QueueActivity) -> None:
     """Add what `part` tells of other partitions."""
     for column in ("ready", "waiting", "leased", "delayed", "parked", "unseen", "open_breakers", "parked_lately"):
@@ -262,6 +269,8 @@ def progress(
     group: ConsumerGroup, lags: Mapping[tuple[str, int], Lag], image: MetadataImage, now_ms: int
 ) -> monitoring_pb2.GroupProgress.ValueType:
     """`lags`: by topic and partition."""
+    if group.offsets and not lags:
+        return monitoring_pb2.GROUP_PROGRESS_UNSPECIFIED
     behind = {key: lag for key, lag in lags.items() if lag.records and key[0] in image.topics}
     if not group.size:
         return monitoring_pb2.GROUP_PROGRESS_ABANDONED if behind else monitoring_pb2.GROUP_PROGRESS_IDLE

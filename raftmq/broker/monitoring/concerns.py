@@ -115,10 +115,10 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
                 lasting=queue.unattended_for, **about,
             )  # fmt: skip
         if queue.parked:
-            growth = f"{queue.parked_lately:,} more" if queue.parked_lately else "No more"
+            growth = f"Grown by {queue.parked_lately:,}" if queue.parked_lately else "Not grown"
             yield Concern(
                 urgency=URGENCY_NOW if queue.parked_lately else URGENCY_SOON,
-                title=f"{count(queue.parked, 'dead letter')} in {name}", detail=f"{growth} than ten minutes ago.",
+                title=f"{count(queue.parked, 'dead letter')} in {name}", detail=f"{growth} within ten minutes.",
                 remedy=monitoring_pb2.REMEDY_REDRIVE, **about,
             )  # fmt: skip
 

@@ -75,7 +75,7 @@ def _slow_group(
     """The group has members, and does not keep up."""
     where = f"{worst.topic}/{worst.partition}"
     reader = next((member for member in group.members if member.member_id == worst.member_id), None)
-    who = "nobody" if reader is None else reader.client_id or reader.member_id
+    who = "nobody" if reader is None else f"member {reader.client_id or reader.member_id}"
     silence_ms = now_ms - worst.committed_at.ToMilliseconds() if worst.HasField("committed_at") else None
     if is_stuck(worst.lag_time.ToMilliseconds(), silence_ms):
         since = "yet" if silence_ms is None else f"for {duration(silence_ms)}"

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from raftmq.frozen import frozen
 
 SAMPLES = 60
 """Ten minutes."""
+
+Key = tuple[int, int]
+"""The numbers of a queue group, and of its partition's Raft group."""
 
 
 @frozen
@@ -20,6 +23,8 @@ class QueueSample:
     is_idle: bool
     """Messages are ready, and no worker has any."""
     done: int
+    recent: int = 0
+    """Of those parked, how many were within ten minutes: needed only where nothing is known of its past."""
 
 
 @dataclass(slots=True)
@@ -30,12 +35,12 @@ class _Past:
 
 
 class QueueTrends:
-    """As far as this node has led the partition: a new leader begins anew."""
+    """As far as this node has led the partition: a new leader begins with `QueueSample.recent`."""
 
     def __init__(self) -> None:
-        self._past: dict[Hashable, _Past] = {}
+        self._past: dict[Key, _Past] = {}
 
-    def add(self, tick: int, samples: Mapping[Hashable, QueueSample]) -> None:
+    def add(self, tick: int, samples: Mapping[Key, QueueSample]) -> None:
         """What is not among `samples` is forgotten."""
         self._past = {key: self._past.get(key) or _Past(sample.done) for key, sample in samples.items()}
         for key, sample in samples.items():
@@ -45,13 +50,16 @@ class QueueTrends:
             elif past.idle_since is None:
                 past.idle_since = tick
             past.done = sample.done
-            past.parked.append(sample.parked)
+            past.parked.append(sample.parked if past.parked else sample.parked - sample.recent)
 
-    def parked_lately(self, key: Hashable, now: QueueSample) -> int:
+    def knows(self, key: Key) -> bool:
+        return key in self._past
+
+    def parked_lately(self, key: Key, now: QueueSample) -> int:
         past = self._past.get(key)
-        return 0 if past is None else max(0, now.parked - min(past.parked))
+        return now.recent if past is None else max(0, now.parked - min(past.parked))
 
-    def unattended_ms(self, key: Hashable, now: QueueSample, tick: int) -> int:
+    def unattended_ms(self, key: Key, now: QueueSample, tick: int) -> int:
         past = self._past.get(key)
         if past is None or past.idle_since is None or not now.is_idle or now.done != past.done:
             return 0

@@ -81,7 +81,10 @@ def _losses(before: QueueSettings, after: QueueSettings) -> list[str]:
         losses.append("Records that groups are done with are removed from the topic.")
     if after.at_end == "drop" != before.at_end:
         losses.append("Messages that fail too often are dropped, and become no dead letters.")
-    if after.depth and not after.depth.holds_back and after.depth != before.depth:
+    is_new = (after.message_ttl_ms, after.at_expiry) != (before.message_ttl_ms, before.at_expiry)
+    if is_new and after.message_ttl_ms and after.at_expiry == "drop":
+        losses.append("Messages that wait for longer than message_ttl_ms are dropped, also those that are there.")
+    if after.at_overflow == "drop" and after.depth and not after.depth.holds_back and after.depth != before.depth:
         losses.append("Messages beyond the depth are dropped.")
     return losses
 
@@ -116,6 +119,21 @@ async def close_breaker(asking: Asking, request: queue_pb2.ResumeGroupRequest) -
         f"Workers of {group.name} get messages again at once, before the breaker's pause is over.",
         "Queue.ResumeGroup", [request], outcome,
         command("queue resume", request.topic, request.group, partition=list(request.partitions)),
+    )  # fmt: skip
+
+
+async def purge(asking: Asking, request: queue_pb2.PurgeRequest) -> Draft:
+    await asking.allowed("Queue.Purge", request)
+    group = _group(asking, request.topic, request.group)
+    asked = queue_pb2.DescribeGroupRequest(topic=request.topic, group=request.group, partitions=request.partitions)
+    parts = (await asking.look_as_node("Queue.DescribeGroup", asked)).partitions
+    waiting = sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
+    return Draft(
+        f"All messages that wait for {group.name} are purged: {waiting:,} now, and those that come until then.",
+        "Queue.Purge", [request], lambda answers: f"{are(answers[0].purged, 'message')} purged.",
+        command("queue purge", request.topic, request.group, partition=list(request.partitions)),
+        ["Dead letters stay, and what workers have. Other groups notice nothing."], loses_data=True,
+        guard=_the_same(request.topic, group),
     )  # fmt: skip
 
 
@@ -206,10 +224,10 @@ def _pinned(
 async def _still_parked(requests: Sequence[Any], asking: Asking) -> None:
     gone = 0
     for request in requests:
+        pinned = monitoring_pb2.LetterFilter(offsets=request.filter.offsets, parked_before=request.filter.parked_before)
         asked = monitoring_pb2.CountDeadLettersRequest(
-            topic=request.topic, group=request.group, partition=request.partition,
-            filter={"offsets": request.filter.offsets, "parked_before": request.filter.parked_before},
-        )  # fmt: skip
+            topic=request.topic, group=request.group, partition=request.partition, filter=pinned
+        )
         gone += request.max_messages - (await asking.look_as_node("Monitoring.CountDeadLetters", asked)).total
     if gone:
         raise outdated(f"somebody has delivered again, or dropped, {count(gone, 'dead letter')} of it")

@@ -66,6 +66,8 @@ def _losses(before: TopicSettings, after: TopicSettings) -> Iterator[str]:
         yield "Older records are removed, and nothing brings them back."
     if after.compacts and not before.compacts:
         yield "Records that a newer one of their key has replaced are removed, and nothing brings them back."
+    if after.unused_ms not in (0, before.unused_ms):
+        yield "The topic is deleted, with its records, once nobody has read it for unused_ms."
     if after.depth and not after.depth.holds_back and after.depth != before.depth:
         yield "Records beyond the depth are dropped."
 

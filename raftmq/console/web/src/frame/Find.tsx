@@ -1,0 +1,120 @@
+// The search field: topics, groups, queues, exchanges, nodes, records by their place, and keys.
+
+import { useQuery } from "@tanstack/react-query";
+import { useCombobox } from "downshift";
+import { useState } from "react";
+import { useMatch, useNavigate } from "react-router";
+import { call } from "../api/client";
+import { queries } from "../api/queries";
+import { useSettled } from "../parts/Fields";
+import { paths, positionOf } from "../text/paths";
+
+interface Place {
+  kind: string;
+  name: string;
+  to: string;
+}
+
+const EACH = 5;
+
+/** Things with `text` in their names, those that have just this name first. What cannot be asked is left out. */
+async function named(text: string): Promise<Place[]> {
+  const wanted = { nameContains: text, limit: 100 };
+  const lists = await Promise.allSettled([
+    call("Monitoring.ListTopicActivity", wanted).then(({ topics }) =>
+      topics.map(({ topic, declaredName }) => ({ kind: "topic", name: declaredName || topic, to: paths.topic(topic) })),
+    ),
+    call("Monitoring.ListGroupActivity", wanted).then(({ groups }) =>
+      groups.map(({ group }) => ({ kind: "group", name: group, to: paths.group(group) })),
+    ),
+    call("Monitoring.ListQueueActivity", wanted).then(({ queues }) =>
+      queues.map(({ topic, group, declaredName }) => ({
+        kind: `queue of ${topic}`,
+        name: declaredName || group,
+        to: paths.queue(topic, group),
+      })),
+    ),
+    call("Exchanges.ListExchanges", {}).then(({ exchanges }) =>
+      exchanges
+        .filter(({ name }) => name.toLowerCase().includes(text.toLowerCase()))
+        .map(({ name }) => ({ kind: "exchange", name, to: paths.exchange(name) })),
+    ),
+  ]);
+  const exactFirst = (one: Place, other: Place) => Number(other.name === text) - Number(one.name === text);
+  return lists
+    .flatMap((list) => (list.status === "fulfilled" ? list.value.sort(exactFirst).slice(0, EACH) : []))
+    .sort(exactFirst);
+}
+
+const namedQuery = (text: string) => ({ queryKey: ["find", text], queryFn: () => named(text), staleTime: 5000 });
+
+/** Where `text` leads, the likeliest first. `topic`: the one that is open. */
+function placesOf(text: string, found: Place[], topic?: string): Place[] {
+  const [, node] = /^node\s*(\d+)$/i.exec(text) ?? [];
+  const [, of = "", at] = /^(.+)\/([^/]+)$/.exec(text) ?? [];
+  const position = positionOf(at);
+  const inTopic = topic && `${paths.topic(topic)}?${new URLSearchParams({ by: "key", key: text })}`;
+  return [
+    ...(node ? [{ kind: "node", name: `Node ${node}`, to: paths.node(node) }] : []),
+    ...(position ? [{ kind: "record", name: text, to: paths.record(of, position.partition, position.offset) }] : []),
+    ...found,
+    ...(inTopic ? [{ kind: `key in ${topic}`, name: text, to: inTopic }] : []),
+    { kind: "key in any topic", name: text, to: paths.key(text) },
+  ];
+}
+
+export function Find() {
+  const navigate = useNavigate();
+  const topic = useMatch("/topics/:name/*")?.params.name;
+  const [typed, setTyped] = useState("");
+  const text = typed.trim();
+  const settled = useSettled(text);
+  const found = useQuery({ ...namedQuery(settled), enabled: settled !== "" }).data;
+  const places = text && settled === text && found ? placesOf(text, found, topic) : [];
+  const go = (place?: Place | null) => {
+    if (!place) return;
+    setTyped("");
+    void navigate(place.to);
+    document.getElementById("main")?.focus({ preventScroll: true });
+  };
+  const box = useCombobox({
+    items: places,
+    inputValue: typed,
+    selectedItem: null,
+    defaultHighlightedIndex: 0,
+    itemToString: () => "",
+    onSelectedItemChange: ({ selectedItem, type }) =>
+      type !== useCombobox.stateChangeTypes.InputBlur && go(selectedItem),
+  });
+  const input = box.getInputProps({
+    placeholder: "Topic, group, key, node",
+    spellCheck: false,
+    onChange: (event) => setTyped(event.currentTarget.value),
+    onKeyDown: async ({ key }) => {
+      if (key === "Escape") setTyped("");
+      // Somebody was quicker than the node.
+      if (key === "Enter" && text && !places.length)
+        go(placesOf(text, await queries.fetchQuery(namedQuery(text)), topic)[0]);
+    },
+  });
+  return (
+    <search>
+      <label {...box.getLabelProps({ className: "unseen" })} htmlFor={input.id}>
+        Find
+      </label>
+      <input {...input} />
+      <kbd>/</kbd>
+      <ul {...box.getMenuProps()} hidden={!box.isOpen || !places.length}>
+        {places.map((item, index) => (
+          <li
+            key={item.to}
+            className={index === box.highlightedIndex ? "pointed" : undefined}
+            {...box.getItemProps({ item, index })}
+          >
+            <span>{item.name}</span> <small>{item.kind}</small>
+          </li>
+        ))}
+      </ul>
+    </search>
+  );
+}

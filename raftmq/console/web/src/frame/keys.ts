@@ -1,0 +1,29 @@
+// The keys that work everywhere: "/", Esc, and the arrows in lists.
+
+const find = (selector: string, within: ParentNode = document) => within.querySelector<HTMLElement>(selector);
+
+/** To the next row of the list that has the focus, or the open row. Whether there was a list. */
+function move(target: Element, step: number): boolean {
+  const row = target.closest("tr.pick") ?? find("tr.pick[aria-current]");
+  const next = row ? (step > 0 ? row.nextElementSibling : row.previousElementSibling) : find("tr.pick");
+  const link = next && find("a.row", next);
+  link?.focus();
+  if (row?.hasAttribute("aria-current")) link?.click();
+  return Boolean(row ?? link);
+}
+
+export function onKey(event: KeyboardEvent): void {
+  const { target, key } = event;
+  if (event.ctrlKey || event.metaKey || event.altKey || !(target instanceof Element)) return;
+  if (target.closest("search")) return;
+  if (key === "Escape") {
+    (find(".question .cancel") ?? find(".panel:not(.resting) .close"))?.click();
+  } else if (target.closest("input, textarea, select, pre")) {
+    return;
+  } else if (key === "/") {
+    event.preventDefault();
+    find("search input")?.focus();
+  } else if ((key === "ArrowDown" || key === "ArrowUp") && !target.closest(".panel")) {
+    if (move(target, key === "ArrowDown" ? 1 : -1)) event.preventDefault();
+  }
+}

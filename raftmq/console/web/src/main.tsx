@@ -1,0 +1,58 @@
+// Which page an address names.
+
+import { QueryClientProvider } from "@tanstack/react-query";
+import { createRoot } from "react-dom/client";
+import { createHashRouter, Link } from "react-router";
+import { RouterProvider } from "react-router/dom";
+import { queries } from "./api/queries";
+import { Frame } from "./frame/Frame";
+import { restoreTheme } from "./frame/theme";
+import { NodePage } from "./pages/cluster/NodePage";
+import { Operations } from "./pages/cluster/Operations";
+import { Transactions } from "./pages/cluster/Transactions";
+import { Exchanges } from "./pages/exchanges/Exchanges";
+import { GroupPage } from "./pages/groups/GroupPage";
+import { Groups } from "./pages/groups/Groups";
+import { Overview } from "./pages/overview/Overview";
+import { QueuePage } from "./pages/queues/QueuePage";
+import { Queues } from "./pages/queues/Queues";
+import { KeyPage } from "./pages/records/KeyPage";
+import { TopicPage } from "./pages/topics/TopicPage";
+import { Topics } from "./pages/topics/Topics";
+import { Page } from "./parts/Page";
+import "./styles/base.css";
+import "./styles/frame.css";
+import "./styles/parts.css";
+import "./styles/pages.css";
+
+const lost = (title: string) => (
+  <Page title={title}>
+    <Link to="/">To the overview</Link>
+  </Page>
+);
+
+const pages = [
+  { path: "/", Component: Overview },
+  { path: "/topics", Component: Topics },
+  { path: "/topics/:name/:tab?", Component: TopicPage },
+  { path: "/keys", Component: KeyPage },
+  { path: "/groups", Component: Groups },
+  { path: "/groups/:name", Component: GroupPage },
+  { path: "/queues", Component: Queues },
+  { path: "/queues/:topic/:group/:tab?", Component: QueuePage },
+  { path: "/exchanges", Component: Exchanges },
+  { path: "/transactions", Component: Transactions },
+  { path: "/operations", Component: Operations },
+  { path: "/nodes/:id", Component: NodePage },
+  { path: "*", element: lost("There is no such page") },
+];
+const router = createHashRouter([
+  { Component: Frame, children: [{ errorElement: lost("This page could not be shown"), children: pages }] },
+]);
+
+restoreTheme();
+createRoot(document.getElementById("app") as HTMLElement).render(
+  <QueryClientProvider client={queries}>
+    <RouterProvider router={router} />
+  </QueryClientProvider>,
+);

@@ -1,0 +1,76 @@
+// A new exchange, and a new binding.
+
+import { useNavigate } from "react-router";
+import type { ExchangeInfo, ExchangeKind, HeaderMatch } from "../../api/schema";
+import { Form, Input, Select, TextArea, useFields } from "../../parts/Fields";
+import { Ask } from "../../parts/Question";
+import { parseHeaders } from "../../text/bytes";
+import { paths } from "../../text/paths";
+import { TopicInput } from "../topics/TopicInput";
+import { kindOf } from "./bindings";
+
+export function NewExchange({ exchanges }: { exchanges: ExchangeInfo[] }) {
+  const navigate = useNavigate();
+  const [{ name, kind, alternateExchange }, field] = useFields({ name: "", kind: "topic", alternateExchange: "" });
+  const declareExchange = { name, kind: `EXCHANGE_KIND_${kind.toUpperCase()}` as ExchangeKind, alternateExchange };
+  return (
+    <Form>
+      <Input label="Name" required {...field("name")} />
+      <div className="pair">
+        <Select label="Type" choices={["topic", "direct", "fanout", "headers"]} {...field("kind")} />
+        <Select
+          label="Alternate exchange"
+          choices={[["", "none"], ...exchanges.map((one) => one.name)]}
+          {...field("alternateExchange")}
+        />
+      </div>
+      <div className="actions">
+        <Ask name="Declare" change={{ declareExchange }} done={() => navigate(paths.exchange(name))} />
+      </div>
+    </Form>
+  );
+}
+
+export function NewBinding({ exchanges, from }: { exchanges: ExchangeInfo[]; from: ExchangeInfo }) {
+  const [values, field] = useFields({
+    to: "topic",
+    topic: "",
+    exchange: "",
+    routingKey: "",
+    headers: "",
+    match: "all",
+  });
+  const others = exchanges.map(({ name }) => name).filter((name) => name !== from.name);
+  const kind = kindOf(from);
+  const binding = {
+    ...(values.to === "topic" ? { topic: values.topic } : { exchange: values.exchange || others[0] }),
+    ...(kind === "headers"
+      ? { headers: parseHeaders(values.headers), match: `HEADER_MATCH_${values.match.toUpperCase()}` as HeaderMatch }
+      : { routingKey: values.routingKey }),
+  };
+  return (
+    <Form>
+      <h2>New binding of {from.name}</h2>
+      <div className="pair">
+        <Select label="To a" choices={others.length ? ["topic", "exchange"] : ["topic"]} {...field("to")} />
+        {values.to === "topic" ? (
+          <TopicInput label="Destination" {...field("topic")} />
+        ) : (
+          <Select label="Destination" choices={others} {...field("exchange")} />
+        )}
+      </div>
+      {(kind === "topic" || kind === "direct") && (
+        <Input label="Binding key" placeholder={kind === "topic" ? "order.*" : ""} {...field("routingKey")} />
+      )}
+      {kind === "headers" && (
+        <>
+          <TextArea label="Headers to match" rows={2} placeholder="name=value, a line each" {...field("headers")} />
+          <Select label="Match" choices={["all", "any"]} {...field("match")} />
+        </>
+      )}
+      <div className="actions">
+        <Ask name="Bind" change={{ bind: { exchange: from.name, binding } }} />
+      </div>
+    </Form>
+  );
+}

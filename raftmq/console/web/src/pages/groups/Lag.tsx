@@ -1,0 +1,9 @@
+// For how long the oldest record that a group has yet to read has waited.
+
+import { span } from "../../text/numbers";
+
+const LONG_MS = 60e3;
+
+export function LagTime({ records, ms }: { records?: string; ms: number }) {
+  return Number(records) ? <span className={ms >= LONG_MS ? "warn" : undefined}>{span(ms)}</span> : "–";
+}

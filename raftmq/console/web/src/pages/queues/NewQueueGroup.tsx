@@ -1,0 +1,32 @@
+// A new queue group, of a topic that is given or chosen.
+
+import { useState } from "react";
+import { useNavigate } from "react-router";
+import { Form, Input, useFields } from "../../parts/Fields";
+import { FormPanel } from "../../parts/Panel";
+import { Ask } from "../../parts/Question";
+import { type Edits, FoldedSettings, wordsOf } from "../../parts/Settings";
+import { paths } from "../../text/paths";
+import { TopicInput } from "../topics/TopicInput";
+
+export function NewQueueGroup({ topic: given = "" }) {
+  const navigate = useNavigate();
+  const [{ topic, group }, field] = useFields({ topic: given, group: "" });
+  const [edits, setEdits] = useState<Edits>({});
+  return (
+    <FormPanel title="New queue group">
+      <Form>
+        {!given && <TopicInput label="Topic" {...field("topic")} />}
+        <Input label="Name" required {...field("group")} />
+        <FoldedSettings of={{ ofQueueGroups: true }} edits={edits} set={setEdits} />
+        <div className="actions">
+          <Ask
+            name="Create"
+            change={{ createQueueGroup: { topic, group, settings: wordsOf(edits) } }}
+            done={() => navigate(paths.queue(topic, group))}
+          />
+        </div>
+      </Form>
+    </FormPanel>
+  );
+}

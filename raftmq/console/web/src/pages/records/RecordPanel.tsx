@@ -1,0 +1,57 @@
+// One record, whole: it is fetched only now.
+
+import { useState } from "react";
+import { useAnswer } from "../../api/queries";
+import type { TopicInfo } from "../../api/schema";
+import { Loaded } from "../../parts/Loaded";
+import { Time } from "../../parts/Page";
+import { Panel } from "../../parts/Panel";
+import type { Position } from "../../text/paths";
+import { Content } from "./Content";
+import { Life } from "./Life";
+import { Publish } from "./Publish";
+
+interface Props {
+  topic: TopicInfo;
+  position: Position;
+  closed: string;
+}
+
+export function RecordPanel({ topic, position, closed }: Props) {
+  const name = `${topic.name}/${position.partition}@${position.offset}`;
+  return (
+    <Panel title={name} closed={closed}>
+      <Opened key={name} topic={topic} position={position} />
+    </Panel>
+  );
+}
+
+function Opened({ topic, position }: Omit<Props, "closed">) {
+  const { partition, offset } = position;
+  const [isCopying, setCopying] = useState(false);
+  const ranges = [{ partition, first: offset, end: String(BigInt(offset) + 1n) }];
+  return (
+    <Loaded query={useAnswer("Monitoring.SearchRecords", { topic: topic.name, ranges, limit: 1 }, { every: 0 })}>
+      {({ records: [found] }) => {
+        const record = found?.record?.record;
+        if (record && isCopying) return <Publish topic={topic} like={record} close={() => setCopying(false)} />;
+        return (
+          <>
+            {record && (
+              <Content
+                name={`${topic.name}-${partition}-${offset}`}
+                record={record}
+                facts={[["Appended", <Time key="time" at={found.record?.appendTimeMs} precise />]]}
+              >
+                <button type="button" onClick={() => setCopying(true)}>
+                  Publish again, changed
+                </button>
+              </Content>
+            )}
+            <Life topic={topic.name} position={position} />
+          </>
+        );
+      }}
+    </Loaded>
+  );
+}

@@ -1,0 +1,102 @@
+// Fields of forms, each with its label.
+
+import { type ComponentProps, type ReactNode, useEffect, useEffectEvent, useId, useState } from "react";
+import { useAddress } from "./address";
+
+interface Field {
+  label: string;
+  value: string;
+  set: (value: string) => void;
+}
+
+function Labelled({ label, children }: { label: string; children: (id: string) => ReactNode }) {
+  const id = useId();
+  return (
+    <div className="field">
+      <label htmlFor={id}>{label}</label>
+      {children(id)}
+    </div>
+  );
+}
+
+export function Input({ label, set, ...rest }: Field & ComponentProps<"input">) {
+  return (
+    <Labelled label={label}>
+      {(id) => (
+        <input id={id} autoComplete="off" spellCheck={false} onChange={(event) => set(event.target.value)} {...rest} />
+      )}
+    </Labelled>
+  );
+}
+
+export function TextArea({ label, set, ...rest }: Field & ComponentProps<"textarea">) {
+  return (
+    <Labelled label={label}>
+      {(id) => <textarea id={id} spellCheck={false} onChange={(event) => set(event.target.value)} {...rest} />}
+    </Labelled>
+  );
+}
+
+/** A value, or a value with its text. */
+type Choice = string | number | [value: string, text: string];
+
+export function Select({ label, set, choices, ...rest }: Field & { choices: Choice[] } & ComponentProps<"select">) {
+  const pairs = choices.map((choice) => (Array.isArray(choice) ? choice : [String(choice), String(choice)]));
+  return (
+    <Labelled label={label}>
+      {(id) => (
+        <select id={id} onChange={(event) => set(event.target.value)} {...rest}>
+          {pairs.map(([value, text]) => (
+            <option key={value} value={value}>
+              {text}
+            </option>
+          ))}
+        </select>
+      )}
+    </Labelled>
+  );
+}
+
+/** Its button asks the question; the browser sends nothing. */
+export const Form = (props: ComponentProps<"form">) => (
+  <form className="stack" onSubmit={(event) => event.preventDefault()} {...props} />
+);
+
+/** The fields of a form: `field("name")` gives an input its value, and what sets it. */
+export function useFields<T extends Record<string, string>>(first: T) {
+  const [values, setValues] = useState(first);
+  const field = (name: keyof T) => ({
+    value: values[name] as string,
+    set: (value: string) => setValues((before) => ({ ...before, [name]: value })),
+  });
+  return [values, field] as const;
+}
+
+const TYPING_MS = 250;
+
+/** `value`, once it has stayed for a moment: not each letter is a call. */
+export function useSettled<T>(value: T): T {
+  const [settled, setSettled] = useState(value);
+  useEffect(() => {
+    const timer = setTimeout(() => setSettled(value), TYPING_MS);
+    return () => clearTimeout(timer);
+  }, [value]);
+  return settled;
+}
+
+/** A field whose value stands in the address, as `name`. `resets`: what is taken out of the address when it changes. */
+export function Filter({ name, label, resets = [] }: { name: string; label: string; resets?: string[] }) {
+  const address = useAddress();
+  const [typed, setTyped] = useState<string>();
+  const commit = () => {
+    if (typed === undefined) return;
+    address.set({ ...Object.fromEntries(resets.map((other) => [other, undefined])), [name]: typed || undefined });
+    setTyped(undefined);
+  };
+  const commitLater = useEffectEvent(commit);
+  useEffect(() => {
+    const timer = typed === undefined ? undefined : setTimeout(commitLater, TYPING_MS);
+    return () => clearTimeout(timer);
+  }, [typed]);
+  return <Input type="search" label={label} value={typed ?? address.get(name) ?? ""} set={setTyped} onBlur={commit} />;
+}

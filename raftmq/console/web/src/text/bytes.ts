@@ -1,0 +1,64 @@
+// Users' bytes as text.
+
+import type { Header } from "../api/schema";
+
+export type Bytes = Uint8Array<ArrayBuffer>;
+
+export function decode(base64: string): Bytes {
+  const characters = atob(base64);
+  const data = new Uint8Array(characters.length);
+  for (let at = 0; at < data.length; at += 1) data[at] = characters.charCodeAt(at);
+  return data;
+}
+
+export function encode(text: string): string {
+  let characters = "";
+  for (const byte of new TextEncoder().encode(text)) characters += String.fromCharCode(byte);
+  return btoa(characters);
+}
+
+const isControl = (byte: number) => byte < 9 || (byte > 13 && byte < 32);
+
+/** The text that bytes are, or null where they are none. `isCut`: they may end within a character. */
+export function asText(data: Bytes, isCut = false): string | null {
+  try {
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(data, { stream: isCut });
+    return data.some(isControl) ? null : text;
+  } catch {
+    return null;
+  }
+}
+
+const digits = (data: Bytes) => Array.from(data, (byte) => byte.toString(16).padStart(2, "0")).join(" ");
+
+export function asHex(data: Bytes, width = 8): string {
+  const lines = [];
+  for (let at = 0; at < data.length; at += width) {
+    const part = data.subarray(at, at + width);
+    const letters = Array.from(part, (byte) => (byte > 31 && byte < 127 ? String.fromCharCode(byte) : ".")).join("");
+    lines.push(`${at.toString(16).padStart(6, "0")}  ${digits(part).padEnd(3 * width)} ${letters}`);
+  }
+  return lines.join("\n");
+}
+
+/** One line. `wholeSize`: of what `base64` is the beginning of. */
+export function brief(base64: string | undefined, wholeSize = 0): string {
+  if (base64 === undefined) return "–";
+  const data = decode(base64);
+  const text = asText(data, true);
+  if (text === null) return `0x ${digits(data.subarray(0, 24))}${data.length > 24 ? " …" : ""}`;
+  return wholeSize > data.length ? `${text}…` : text;
+}
+
+/** For a file of JSON: text where it is some. */
+export const portable = (base64?: string) => (base64 === undefined ? null : (asText(decode(base64)) ?? { base64 }));
+
+/** The lines NAME=VALUE of a field, as they were typed. */
+export const headerLines = (text: string) => text.split("\n").filter((line) => line.trim());
+
+export function parseHeaders(text: string): Header[] {
+  return headerLines(text).map((line) => {
+    const [name = "", ...value] = line.split("=");
+    return { name: name.trim(), value: encode(value.join("=")) };
+  });
+}
