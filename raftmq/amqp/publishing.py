@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.amqp import methods, session
 from raftmq.amqp.declarations import own_name
-from raftmq.amqp.envelopes import Envelope
+from raftmq.amqp.envelopes import NO_ENVELOPE, Envelope
 from raftmq.amqp.parts import PAUSE_S, Progress
 from raftmq.amqp.queue import MESSAGE_BYTES, Receipt
 from raftmq.amqp.queues import REPLIES
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
 PUBLISH = methods.METHODS["basic.publish"].code
 _REPLIES = REPLIES.encode()
 _MANDATORY = 1
-_NOTHING = Envelope(b"", b"")
 LARGE_BYTES = 64 * 1024
 """Of a larger message it is asked before its body comes whether it may be published."""
 Waiting = Awaitable[None] | None
@@ -53,7 +52,7 @@ class Publishing:
         self._size = 0
         """What the message that arrives takes of the node's memory."""
         self._body: list[bytes] = []
-        self._envelope: Envelope = _NOTHING
+        self._envelope: Envelope = NO_ENVELOPE
         self._is_mandatory = False
         self._keys: Sequence[str] = ()
         """Its further routing keys."""
@@ -97,7 +96,6 @@ class Publishing:
         key_at = 7 + method[6]
         end = key_at + 1 + method[key_at]
         envelope = Envelope(method[6:end], written)
-        envelope.check()
         if envelope.route != self._envelope.route or self._keys:
             self._allowed_in = -1
         self._is_mandatory, self._keys = bool(method[end] & _MANDATORY), ()
@@ -161,11 +159,14 @@ class Publishing:
         return self._publish(*message)
 
     def _expect_allowed(self) -> None:
-        envelope = self._envelope
+        envelope, who = self._envelope, self._connection.session
         if exchange := envelope.exchange:
-            self._connection.session.expect(session.to_publish(own_name(exchange)))
+            who.expect(session.to_publish(own_name(exchange)))
         else:
-            self._connection.session.expect(*(session.to_write(own_name(key)) for key in (envelope.key, *self._keys)))
+            needs = [session.to_write(own_name(key)) for key in (envelope.key, *self._keys)]
+            who.expect(*needs)
+            if not needs[0][1].topic:  # a reply takes no rule of its own
+                who.expect_any_use()
         self._allowed_in = self._parts.cluster.image.version
 
     def _publish(self, envelope: Envelope, keys: Sequence[str], body: bytes, is_mandatory: bool, size: int) -> Waiting:

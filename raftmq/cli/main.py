@@ -7,6 +7,7 @@ the right exit code.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from collections.abc import Iterable
@@ -42,6 +43,7 @@ VERBS = {
     "backup": "Back up a running cluster: topics, records, offsets of consumers, queues, exchanges, quotas.",
     "restore": "Make the data directories of a new cluster out of a backup. No node needs to run, and none is asked.",
     "verify": "Check the data directory of a node that does not run, or a backup: reads everything, changes nothing.",
+    "rabbitmq": "From RabbitMQ: import its definitions, move the messages of a queue.",
     "completion": "Print what makes a shell complete commands and options.",
     "demo": "Show that no acknowledged record is lost: produce real data, kill a node half way, read everything back, "
     "check.",
@@ -51,7 +53,10 @@ VERBS = {
 }
 """Each with the beginning of its own help, for whoever asks for all of them: to import them takes seconds."""
 
-_MODULES = {"up": "nodes", "down": "nodes", "request": "publish", "demo": "demo.command", "bench": "bench.command"}
+_MODULES = {
+    "up": "nodes", "down": "nodes", "request": "publish", "demo": "demo.command", "bench": "bench.command",
+    "rabbitmq": "rabbitmq.command",
+}  # fmt: skip
 """Of ``raftmq.cli``, by verb, where their name is not the verb's."""
 
 COMPLETING = "_RAFTMQ_COMPLETE"
@@ -107,7 +112,11 @@ def main() -> None:
     """Entry point of the ``raftmq`` script and of ``python -m raftmq``. Does not return."""
     try:
         _open_what_is_closed()
-        _asked_for(sys.argv[1] if len(sys.argv) > 1 else "")(prog_name="raftmq")
+        # Imports make no garbage, and the collector would look at all that they have made, again and again.
+        gc.set_threshold(100_000, 20, 20)
+        command = _asked_for(sys.argv[1] if len(sys.argv) > 1 else "")
+        gc.freeze()
+        command(prog_name="raftmq")
     except SystemExit as end:
         if end.code == 2 and COMPLETING not in os.environ:  # exits.ExitCode.USAGE
             from raftmq.cli.elsewhere import said_here

@@ -64,6 +64,8 @@ def is_allowed(authorizer: Authorizer, method: str, request: Any) -> bool:
     [
         ("kept", "retention=1s", False),
         ("kept", "retention_bytes=1", False),
+        ("kept", "unused=7d", False),
+        ("kept", "unused=0 amqp_settings=x", True),
         ("kept", "max_batch_bytes=2000 message_id_window=1h", True),
         ("kept", "max_depth_records=10 overflow=reject", True),
         ("kept", "max_depth_records=10 overflow=drop_oldest", False),
@@ -123,6 +125,10 @@ def test_dead_letters_go_to_an_exchange_only_for_who_may_publish_there(authorize
     request.settings.dead_letter_exchange = "dead"
     with pytest.raises(PermissionDenied, match="exchange"):
         is_allowed(authorizer, "Queue.SetGroup", request)
+    created = admin_pb2.CreateTopicRequest(name="new")
+    created.queue_groups.add(name="jobs", settings=request.settings)
+    with pytest.raises(PermissionDenied, match="exchange"):
+        is_allowed(authorizer, "Admin.CreateTopic", created)
 
 
 def test_messages_are_passed_over_where_the_log_keeps_them(authorizer: Authorizer) -> None:

@@ -41,7 +41,7 @@ async def test_every_page(page: Page, api: Api, width: int, scheme: str) -> None
         await expect(page.get_by_role("main").get_by_text(text).filter(visible=True).first).to_be_visible()
         found = (await Axe().run(page)).response["violations"]
         faults += [f"{path[:40]}: {one['id']}: {one['nodes'][0]['html'][:100]}" for one in found]
-        if beyond := await page.evaluate("document.documentElement.scrollWidth - innerWidth"):
+        if beyond := await page.locator("html").evaluate("html => html.scrollWidth - html.clientWidth"):
             faults.append(f"{path[:40]}: {beyond} pixels beyond the window")
         assert await page.locator("main img, main script").count() == 0
     assert faults == []
