@@ -97,10 +97,11 @@ def test_a_stuck_group_is_told_from_a_slow_one(members: int, lag: Lag, committed
 
 def test_dead_letters_grow_for_ten_minutes_and_a_queue_is_unattended_until_something_is_done() -> None:
     trends, now = QueueTrends(), QueueSample(parked=7, is_idle=True, done=1)
-    trends.add(0, {KEY: replace(now, parked=3, recent=1)})
+    trends.add(0, {KEY: replace(now, parked=3, recent=[1])})
+    assert trends.parked_lately(KEY, now) == 5, "one was parked just before this node led"
     for tick in range(1, SAMPLES):
         trends.add(tick, {KEY: now})
-    assert (trends.parked_lately(KEY, now), trends.unattended_ms(KEY, now, 100)) == (5, 100)
+    assert (trends.parked_lately(KEY, now), trends.unattended_ms(KEY, now, 100)) == (4, 100)
     trends.add(SAMPLES, {KEY: now})
     assert (trends.parked_lately(KEY, now), trends.unattended_ms(KEY, replace(now, done=2), 100)) == (0, 0)
 

@@ -220,11 +220,12 @@ class Activity:
         return list(found.values())
 
     def _sample(self, key: tuple[int, int], group: QueueGroup, machine: PartitionMachine) -> QueueSample:
-        parked, recent = len(group.parked.offsets), 0
+        parked, recent = len(group.parked.offsets), list[int]()
         if not self._trends.knows(key):
-            since_ms = self._clock.wall_ms() - SAMPLES * INTERVAL_MS
+            now_ms = self._clock.wall_ms()
             letters = map(group.parked.get, islice(group.offsets_in(RecordState.PARKED), LETTERS_DATED))
-            recent = sum(letter is not None and letter.wall_ms >= since_ms for letter in letters)
+            ages = ((now_ms - letter.wall_ms) // INTERVAL_MS for letter in letters if letter is not None)
+            recent = [age for age in ages if age < SAMPLES]
         ready = group.ready + machine.last_stable_offset - group.frontier
         return QueueSample(parked, ready > 0 and not group.leases.outstanding, group.closed + parked, recent)
 

@@ -22,7 +22,7 @@ from raftmq.broker.monitoring.scanning import LIMIT, LIMIT_MAX, preview
 from raftmq.broker.queues.admin import OFFSETS_MAX, STATES, peeked_to_proto
 from raftmq.broker.queues.groups import QueueGroupMethods
 from raftmq.broker.view import MetadataView
-from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unimplemented
 from raftmq.metadata.image import PartitionRecord
 from raftmq.partition.queues.group import QueueGroup, RecordState
 from raftmq.partition.queues.records import ParkedRecord
@@ -137,7 +137,7 @@ class LetterMethods:
             part.partition, part.limit = partition.partition, limit - len(response.messages)
             try:
                 answer = await self._calls.call(LIST, part, own.narrowed(PARTITION_MS))
-            except (Unavailable, DeadlineExceeded):
+            except (Unavailable, DeadlineExceeded, Unimplemented):  # the last: its leader runs an earlier release
                 response.silent_partitions.append(partition.partition)
                 continue
             response.messages.extend(answer.messages)

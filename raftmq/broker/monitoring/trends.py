@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from raftmq.frozen import frozen
@@ -23,8 +23,8 @@ class QueueSample:
     is_idle: bool
     """Messages are ready, and no worker has any."""
     done: int
-    recent: int = 0
-    """Of those parked, how many were within ten minutes: needed only where nothing is known of its past."""
+    recent: Sequence[int] = ()
+    """Of those parked within `SAMPLES`, how many samples ago: needed only where nothing is known of its past."""
 
 
 @dataclass(slots=True)
@@ -50,14 +50,18 @@ class QueueTrends:
             elif past.idle_since is None:
                 past.idle_since = tick
             past.done = sample.done
-            past.parked.append(sample.parked if past.parked else sample.parked - sample.recent)
+            if not past.parked:
+                past.parked.extend(
+                    sample.parked - sum(age < ago for age in sample.recent) for ago in range(SAMPLES, 0, -1)
+                )
+            past.parked.append(sample.parked)
 
     def knows(self, key: Key) -> bool:
         return key in self._past
 
     def parked_lately(self, key: Key, now: QueueSample) -> int:
         past = self._past.get(key)
-        return now.recent if past is None else max(0, now.parked - min(past.parked))
+        return len(now.recent) if past is None else max(0, now.parked - min(past.parked))
 
     def unattended_ms(self, key: Key, now: QueueSample, tick: int) -> int:
         past = self._past.get(key)

@@ -74,8 +74,9 @@ def _records(request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -
 
 
 def _command(verb: str, request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
+    """Empty for a binding with a label, which the command cannot name."""
     binding = request.binding
-    return command(
+    return "" if binding.label else command(
         f"exchange {verb}", request.exchange, topic=binding.topic, to_exchange=binding.exchange,
         routing_key=binding.routing_key, header=_headers(binding),
         match="any" if binding.match == exchanges_pb2.HEADER_MATCH_ANY else None,

@@ -25,7 +25,8 @@ const PAGES = [
 
 export function Menu({ session }: { session: Session }) {
   const [isOpen, setOpen] = useState(false);
-  const needs = useAnswer("Monitoring.ListConcerns", {}, { every: 30 }).data;
+  const { data, error } = useAnswer("Monitoring.ListConcerns", {}, { every: 30 });
+  const needs = error ? undefined : data;
   const other = useScheme() === "dark" ? "light" : "dark";
   const logout = useMutation({
     mutationFn: () => post("logout", {}),

@@ -16,6 +16,8 @@ export interface Chosen {
   least: number;
   /** From here on it needs somebody. */
   threshold?: number;
+  /** The distances that the marks of its axis may have; unset: decimal ones. */
+  steps?: number[];
   /** It has values only where something happened: the line goes on across the others. */
   isSparse?: boolean;
 }
@@ -70,7 +72,14 @@ function options(chosen: Chosen, box: HTMLElement, point: (at: number | null) =>
         incrs: [60, 120, 300, 600, 900, 1800],
         values: "{HH}:{mm}",
       },
-      { ...axis, size: 64, space: 34, grid: { stroke: line, width: 1 }, values: (_, ticks) => ticks.map(chosen.show) },
+      {
+        ...axis,
+        size: 64,
+        ...(chosen.steps && { incrs: chosen.steps }),
+        space: 34,
+        grid: { stroke: line, width: 1 },
+        values: (_, ticks) => ticks.map(chosen.show),
+      },
     ],
     series: [
       {},

@@ -12,6 +12,7 @@ export function Overview() {
   const needs = useAnswer("Monitoring.ListConcerns", {}, { every: 6 });
   const past = useAnswer("Monitoring.GetHistory", {}, { every: 20 });
   const known = needs.data;
+  const isUnheard = (node: number) => past.data?.usages.every((usage) => usage.nodeId !== node);
   const heading = known?.total ? (
     `${number(known.total)} ${known.total === 1 ? "thing needs" : "things need"} somebody`
   ) : (
@@ -36,7 +37,7 @@ export function Overview() {
             <Part title="Nodes">
               <Nodes nodes={nodes} usages={past.data?.usages ?? []} />
             </Part>
-            <LastHour history={past.data?.history} />
+            <LastHour history={past.data?.history} silent={nodes.map((node) => node.nodeId).filter(isUnheard)} />
             {notices.map((notice) => (
               <p key={notice} className="soft sentence notice">
                 {notice}
