@@ -118,6 +118,7 @@ proto: $(STAMP) ## Generate the Python stubs, and the descriptor set of the API,
 		--python_out=. --grpc_python_out=. --mypy_out=quiet:. --mypy_grpc_out=quiet:. $(PROTOS)
 	@$(BIN)/python -m grpc_tools.protoc -Iproto --include_imports --include_source_info \
 		--descriptor_set_out=raftmq/v1/descriptors.binpb $(sort $(wildcard proto/raftmq/v1/*.proto))
+	@$(BIN)/python -m tests.descriptors raftmq/v1/descriptors.binpb
 
 clean: ## Remove what was generated or downloaded, never data
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis *.egg-info $(WEB)/node_modules

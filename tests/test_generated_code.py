@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from google.protobuf.descriptor_pb2 import FileDescriptorSet
 
+from tests.descriptors import slim
+
 ROOT = Path(__file__).parent.parent
 BIN = Path(sys.executable).parent
 
@@ -55,7 +57,7 @@ def test_the_committed_descriptor_set_is_fresh(tmp_path: Path) -> None:
     command += ["--include_source_info", f"--descriptor_set_out={fresh}", *protos]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
-    assert (ROOT / "raftmq" / "v1" / "descriptors.binpb").read_bytes() == fresh.read_bytes(), "run 'make proto'"
+    assert (ROOT / "raftmq" / "v1" / "descriptors.binpb").read_bytes() == slim(fresh.read_bytes()), "run 'make proto'"
     described = FileDescriptorSet.FromString(fresh.read_bytes())
     names = {file.name for file in described.file}
     assert {"raftmq/v1/broker.proto", "google/protobuf/duration.proto"} <= names
