@@ -119,7 +119,7 @@ class Offsets:
             last_stable_offset=bounds.last_stable_offset,
         )
         if position is not None and (first := max(position, bounds.log_start_offset)) < bounds.high_watermark:
-            fetched = await self._view.host.fetch(partition.group, Offset(first), 1, 1, 0, Sight.ALL)
+            fetched = await self._view.host.fetch(partition.group, Offset(first), 1, 1, 0, Sight.ALL, is_traffic=False)
             for row in fetched.batches[:1]:
                 offsets.position_appended_at.FromMilliseconds(row.wall_ms)
         return offsets
