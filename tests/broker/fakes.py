@@ -178,6 +178,9 @@ class FakeHost:
     def in_sync(self, group_id: GroupId) -> tuple[NodeId, ...]:
         return (NodeId(1), NodeId(2)) if group_id in self.leaders else ()
 
+    async def barrier(self, group: GroupId, timeout_ms: int) -> None:
+        """Whoever leads here is confirmed."""
+
     async def append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int) -> Ack:
         await self._pass(group_id)
         records, limits = request.records, request.limits
