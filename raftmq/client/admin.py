@@ -15,7 +15,7 @@ from raftmq.client.queue_admin import settings_to_proto
 from raftmq.client.retry import may_retry_read
 from raftmq.client.router import DEFAULT_TIMEOUT_MS
 from raftmq.client.types import ProducerDescription, QuotaDescription, TopicDescription
-from raftmq.errors import AlreadyExists, InvalidArgument
+from raftmq.errors import AlreadyExists, ClusterTooOld, InvalidArgument, Outcome
 from raftmq.schema import Value
 from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, OverflowPolicy, QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2
@@ -140,6 +140,12 @@ class Admin(RuleAdmin):
                 raise
             await self._router.refresh_quietly()
             return await self._router.metadata.topic(name)
+        if not answer.metadata_version and (queue_groups or unused_ms or amqp_settings):
+            raise ClusterTooOld(
+                f"a node of an earlier release has answered, which creates topic {name} without queue_groups, "
+                "unused_ms and amqp_settings: upgrade the cluster first",
+                outcome=Outcome.NOT_APPLIED if validate_only else Outcome.APPLIED,
+            )
         if not validate_only and not self._router.metadata.learn(name, answer.topic, answer.metadata_version):
             await self._router.refresh_quietly()
         return convert.topic(answer.topic)

@@ -223,3 +223,10 @@ async def test_all_topics_are_tried_and_the_first_error_is_raised(cluster: FakeC
     assert refused.value.metadata["topic"] == "there"
     found = await client.admin.create_topics(["b", "c", "a"], exist_ok=True)
     assert [(topic.name, len(topic.partitions)) for topic in found] == [("b", 2), ("c", 1), ("a", 1)]
+
+
+async def test_what_an_earlier_node_has_passed_over_is_not_taken_for_done(client: Client) -> None:
+    """The fake answers as those do: without the version of the metadata."""
+    with pytest.raises(errors.ClusterTooOld) as refused:
+        await client.admin.create_topic("brief", unused_ms=1_000)
+    assert refused.value.outcome is errors.Outcome.APPLIED
