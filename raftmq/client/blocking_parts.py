@@ -241,6 +241,7 @@ class BlockingQueues(_Part[Queues]):
     alter_group = waited(Queues.alter_group)
     delete_group = waited(Queues.delete_group)
     list_groups = waited(Queues.list_groups)
+    list_temporary = waited(Queues.list_temporary)
     describe_group = waited(Queues.describe_group)
     peek = waited(Queues.peek)
     settle = waited(Queues.settle)
