@@ -91,7 +91,7 @@ function Opened({ exchanges, open }: { exchanges: ExchangeInfo[]; open: Exchange
 
 const Destination = ({ topic, exchange = "" }: Pick<Binding, "topic" | "exchange">) => (
   <>
-    <span className="soft">{topic ? "topic" : "exchange"}</span>{" "}
+    <span className="soft wide">{topic ? "topic" : "exchange"}</span>{" "}
     <Link to={topic ? paths.topic(topic) : paths.exchange(exchange)}>{topic ?? exchange}</Link>
   </>
 );

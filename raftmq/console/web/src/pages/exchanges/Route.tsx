@@ -26,7 +26,7 @@ export function Route({ exchange, traced }: { exchange: ExchangeInfo; traced: (r
     <Part title="Where would this go?">
       <div className="pair">
         <Input label="Routing key" {...field("routingKey")} />
-        <TextArea label="Headers for routing" rows={1} placeholder="name=value, a line each" {...field("headers")} />
+        <TextArea label="Headers for routing" rows={1} placeholder="name=value" {...field("headers")} />
       </div>
       <Failure error={error} />
       <p className="actions" role="status">
