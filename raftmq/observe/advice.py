@@ -164,7 +164,7 @@ ADVICE = {
         "workers"
     ),
     "dead letters wait": (
-        "they cannot be moved to their topic, 'detail' says why; they are kept, and it is tried again"
+        "they cannot be sent to their topic or exchange, 'detail' says why; they are kept, and it is tried again"
     ),
     "an entry would be too large for the other nodes": (
         "a call on a queue was refused for its size: settle fewer messages at once"
