@@ -29,14 +29,13 @@ from raftmq.errors import NotFound, QueuePaused, RaftmqError
 _log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
-RECEIVE_MAX = 1_000
-"""Messages of one call, and acknowledgements that go along with it."""
+RECEIVE_MAX = 800
+AHEAD_MIN = 100
 TOKENS_MAX = 10_000
 WAIT_MS = 10_000
 EXTEND_EVERY_S = LEASE_MS / 5_000
 SURPLUS_S = 0.2
-"""How long a message waits here whose consumer has lost its room meanwhile, as those do that share a channel's limit.
-"""
+"""How long a message waits here for a consumer to have room."""
 PAUSE_MAX_S = 1.0
 BURIAL_S = 1.0
 GATHER_S = 0.01
@@ -101,6 +100,12 @@ class LeasedQueue(Queue):
         self._parts = parts
         self._worker = self._new_worker()
         self._surplus: deque[Message] = deque()
+        """Leased, and with no consumer yet."""
+        self._may_lease_ahead = not {"x-max-priority", "x-delivery-limit"} & declared.arguments.keys()
+        self._ahead = 0
+        self._received_s = 0.0
+        self._taken = 0
+        """By consumers, since then."""
         self._leases: dict[_Lease, None] = {}
         self._verdicts: dict[Verdict, list[Message]] = {}
         self._settled = Progress()
@@ -127,6 +132,7 @@ class LeasedQueue(Queue):
         while self._surplus and (taker := self.consumers.next()) is not None:
             count = min(len(self._surplus), taker.room() if len(self.consumers) == 1 else 1)
             taker.take([self._surplus.popleft() for _ in range(count)])
+            self._taken += count
         if self._gathering is not None and not self._are_all_busy():
             self._go_on()
         self._wanted.set()
@@ -139,8 +145,11 @@ class LeasedQueue(Queue):
                 self._wanted.clear()
                 if self._settled.ended < self._returned:  # they come before the next ones
                     await self._settled.reached(self._returned)
+                elif len(self._surplus) < self._ahead // 2:
+                    await self._receive(min(RECEIVE_MAX, self._ahead + self.consumers.room(RECEIVE_MAX)))
                 elif self._surplus or not self.consumers.room(1):
-                    self._send_verdicts()
+                    if not (self._ahead and self._surplus):  # else they go along with the next call, or after SURPLUS_S
+                        self._send_verdicts()
                     await self._wait_for_room()
                 else:
                     await self._gathered()
@@ -174,7 +183,7 @@ class LeasedQueue(Queue):
 
     async def _wait_for_room(self) -> None:
         try:
-            async with asyncio.timeout(SURPLUS_S if self._surplus else None):
+            async with asyncio.timeout_at(self._received_s + SURPLUS_S if self._surplus else None):
                 await self._wanted.wait()
         except TimeoutError:
             self._give_back()
@@ -182,20 +191,33 @@ class LeasedQueue(Queue):
     async def _receive(self, room: int) -> None:
         ask = partial(self.source.receive, self._worker, secrets.token_hex(8), room)
         received = None
-        if self._has_backlog and self._settling is None and 0 < len(self._verdicts.get(Verdict.ACK, ())) <= RECEIVE_MAX:
+        if self._has_backlog and self._settling is None and 0 < len(self._verdicts.get(Verdict.ACK, ())) <= TOKENS_MAX:
             with suppress(RaftmqError):  # then each of the two is repeated by itself
                 received = await self._along_with_acknowledgements(ask)
         if received is None:
             self._has_backlog, self._is_waiting = False, True
             self._send_verdicts()
             try:
-                received = await self._patiently(partial(ask, WAIT_MS), lambda: bool(self.consumers))
+                received = await self._patiently(
+                    partial(ask, 0 if self._ahead else WAIT_MS), lambda: bool(self.consumers)
+                )
             finally:
                 self._is_waiting = False
         if received is not None:
             self._has_backlog = received.ready > 0
+            self._pace(received)
             self._surplus += self._hold(received.messages)
             self.feed()
+
+    def _pace(self, received: Received) -> None:
+        """Lease ahead what quick consumers will take in half of `SURPLUS_S`: then they do not wait for the disks, and
+        calls are few. Only of a backlog so deep that no other node goes short by it; and not where it could show, by
+        a message that has to be next, or a delivery that is counted though this node died before it."""
+        now = asyncio.get_running_loop().time()
+        expected = int(self._taken * SURPLUS_S / 2 / max(0.001, now - self._received_s))
+        may = self._may_lease_ahead and self._settled.ended >= self._returned and self._taken >= AHEAD_MIN
+        self._ahead = min(expected, RECEIVE_MAX, received.ready // 4) if may and expected >= AHEAD_MIN else 0
+        self._taken, self._received_s = 0, now
 
     async def _along_with_acknowledgements(self, ask: Callable[[int, list[bytes]], Awaitable[Received]]) -> Received:
         """One call, and one entry of the log. It does not wait for messages: the acknowledgements would, too."""
@@ -234,6 +256,7 @@ class LeasedQueue(Queue):
         return messages
 
     def _give_back(self) -> None:
+        self._ahead = 0
         if self._surplus:
             surplus, self._surplus = self._surplus, deque()
             self.settle(Verdict.UNDELIVERED, surplus)
@@ -264,7 +287,9 @@ class LeasedQueue(Queue):
         self._verdicts.setdefault(verdict, []).extend(messages)
         self._settled.begun += 1
         if verdict is Verdict.REQUEUE or verdict is Verdict.UNDELIVERED:
-            self._returned = self._settled.begun
+            self._returned, self._taken = self._settled.begun, 0
+            if self._ahead:
+                self._give_back()  # behind those that are put back
         if verdict is Verdict.ACK and self._has_backlog and self._pulling is not None:
             self._wanted.set()  # it goes along with the next call for messages
         else:

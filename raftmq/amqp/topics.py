@@ -20,6 +20,7 @@ from raftmq.amqp.parts import CALL_MS, Parts
 from raftmq.amqp.queue import Message, Receipt, Verdict
 from raftmq.amqp.records import envelope_of, written_record
 from raftmq.broker.fields import milliseconds
+from raftmq.broker.queues.receive import ACKS_MAX
 from raftmq.errors import (
     MessageTooLarge,
     Outcome,
@@ -162,12 +163,11 @@ class Topic(Outbox[_Item]):
     ) -> Received:
         request = queue_pb2.ReceiveRequest(worker=worker, max_messages=count, lease=_LEASE)
         request.max_wait.FromMilliseconds(wait_ms)
-        late = 0
         if self._only_group() is not None:
             request.partition, request.attempt_id = 0, attempt
-            request.acks.extend(acks)
-        elif acks:
-            late = await self.settle(Verdict.ACK, acks)
+            request.acks.extend(acks[:ACKS_MAX])
+        rest = acks[len(request.acks) :]
+        late = await self.settle(Verdict.ACK, rest) if rest else 0
         response: queue_pb2.ReceiveResponse = await self._ask("Queue.Receive", request, wait_ms)
         name, messages = self.declared.name, []
         for message in response.messages:

@@ -309,6 +309,9 @@ def test_all_of_the_log_may_be_trimmed() -> None:
     assert machine.raft_start == 2, "never back"
 
 
+UNKNOWN_VERSION = 99
+
+
 @pytest.mark.parametrize("body", [b"\xff", b"", b"\x1a\x02\x0a\x00", b"\xa0\x06\x01"])
 def test_what_cannot_be_understood_is_poison_and_changes_nothing(body: bytes) -> None:
     log = Log()
@@ -316,6 +319,8 @@ def test_what_cannot_be_understood_is_poison_and_changes_nothing(body: bytes) ->
     before = log.machine.all_rows()
     with pytest.raises(PoisonEntry):
         log.machine.apply(entry(log.machine, body, tick=log.tick))
-    with pytest.raises(PoisonEntry, match="version 7"):
-        log.machine.apply(entry(log.machine, commands.encode(Trim(LogIndex(1))), tick=log.tick, version=7))
+    with pytest.raises(PoisonEntry, match=f"version {UNKNOWN_VERSION}"):
+        log.machine.apply(
+            entry(log.machine, commands.encode(Trim(LogIndex(1))), tick=log.tick, version=UNKNOWN_VERSION)
+        )
     assert log.machine.all_rows() == before

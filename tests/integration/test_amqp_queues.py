@@ -68,6 +68,25 @@ async def test_messages_come_in_order_and_those_put_back_come_first(place: Place
     assert await client.drain(queue) == [b"3", b"4", b"5"]
 
 
+async def test_what_was_leased_ahead_of_a_quick_consumer_comes_back_as_if_nobody_had_it(place: Place) -> None:
+    client, queue = place.client, await place.queue()
+    await client.publish(queue, *(b"%d" % number for number in range(4_000)))
+    await client.consume(queue, prefetch=200)
+    for number in range(1_200):
+        message = await client.delivery()
+        assert (int(message.body), message.method.redelivered) == (number, False)
+        if number % 200 == 199 and number < 1_000:
+            client.send(Basic.Ack(message.tag, multiple=True))
+    async with connected(place.cluster, 3) as other:
+
+        async def has_all() -> bool:
+            return await other.count(queue) == 2_800
+
+        await until(has_all)
+        got = await other.get(queue)
+        assert (got.body, got.method.redelivered) == (b"1200", False)
+
+
 async def test_properties_and_a_large_body_come_byte_for_byte(place: Place) -> None:
     client, queue, content = place.client, await place.queue(), secrets.token_bytes(3_000_000)
     properties = {"headers": {"n": 7, "deep": {"list": [1.5, None]}}, "content_type": "a/b", "message_id": "m"}
