@@ -293,6 +293,9 @@ class User:
                 self._history.told(self.name, self.life.id, again.producer_id, again.producer_epoch)
         if not keeps:
             return self._next(answer)
+        if not commit and answer.producer_epoch != transaction.producer_epoch:
+            # It would hear so with its next transaction, which is not the one whose time has to explain it.
+            raise FencedProducer("the coordinator had aborted it before")
         if not self._is_sure:
             raise NotReady("a call without an answer may come late: the epoch has to be another")
         self._enlisted = set()
