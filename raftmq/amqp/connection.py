@@ -143,7 +143,9 @@ class Connection(Flow):
             end = at + 7 + size
             if end >= length:
                 break
-            if data[end] != FRAME_END or not (METHOD <= kind <= BODY or (kind == HEARTBEAT and not number)):
+            if kind == HEARTBEAT and number:
+                raise Refusal(Code.UNEXPECTED_FRAME, f"a heartbeat on channel {number}")
+            if data[end] != FRAME_END or not (METHOD <= kind <= BODY or kind == HEARTBEAT):
                 raise Refusal(Code.FRAME_ERROR, f"a frame of type {kind} ends with {data[end]}")
             if self._is_open and (channel := channels.get(number)) is not None:
                 channel.on_frame(kind, data[at + 7 : end])

@@ -54,7 +54,7 @@ REFUSED = {
     "a frame of 4 GiB": (b"\1\0\1\xff\xff\xff\xff", 501),
     "a frame without its end": (method("tx.select")[:-1] + b"\0", 501),
     "a frame of an unknown type": (methods.frame(9, 1, b""), 501),
-    "a heartbeat on a channel": (methods.frame(8, 1, b""), 501),
+    "a heartbeat on a channel": (methods.frame(8, 1, b""), 505),
     "a body longer than it said": (PUBLISH + head(1) + methods.frame(3, 1, b"ab"), 501),
     "a method that is cut short": (methods.frame(1, 1, methods.encode("queue.declare")[:7]), 502),
     "a name that is no UTF-8": (method("queue.declare", name=b"\xff"), 502),

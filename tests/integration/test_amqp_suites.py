@@ -18,7 +18,7 @@ from raftmq.cli.supervisor import LocalCluster
 from tests.integration.test_kafka_suites import run
 from tests.integration.toolchains import built, copied, fetched, tool
 
-pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800), pytest.mark.new_nodes]
+pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(3_600), pytest.mark.new_nodes]
 
 CHECKOUTS = "AMQP_CHECKOUTS"
 PYTHON_PACKAGES = ("pytest", "pytest-timeout", "pytest-rerunfailures", "amqp", "kombu", "twisted", "tornado", "gevent")
@@ -114,7 +114,8 @@ async def test_those_of_amqp091_go(cluster: LocalCluster, tmp_path: Path) -> Non
 
 
 async def test_those_of_the_java_client(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Its own build would start RabbitMQ: so its functional tests are compiled against the released client."""
+    """Its own build would start RabbitMQ: so its functional tests are compiled against the released client.
+    Eight of them fetch 80,000 messages one by one, which is most of a quarter of an hour."""
     sources = checkout("rabbitmq-java-client", tmp_path) / "src/test/java"
     place = copied("amqp-java-suite", tmp_path)
     fetched([tool("mvn"), "--quiet", "--batch-mode", "dependency:copy-dependencies", "-DoutputDirectory=libs"], place)
