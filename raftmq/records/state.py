@@ -109,7 +109,7 @@ class StateMachine:
         assert self.applied_index == 0, "restore comes before the first entry"
         try:
             self._restore(stored)
-        except (AssertionError, DecodeError, KeyError, ValueError, struct.error) as error:
+        except (AssertionError, DecodeError, KeyError, OverflowError, ValueError, struct.error) as error:
             raise CorruptState(str(error)) from error
 
     def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:

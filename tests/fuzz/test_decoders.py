@@ -60,17 +60,23 @@ def test_what_is_valid_is_taken(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", DECODERS)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=60, deadline=None, derandomize=True)
 @given(data=st.data())
 def test_mutations_raise_nothing_else(name: str, data: st.DataObject) -> None:
     answers(DECODERS[name], data.draw(mutated(name)))
 
 
 @pytest.mark.parametrize("name", DECODERS)
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=20, deadline=None, derandomize=True)
 @given(noise=st.binary(max_size=200))
 def test_noise_raises_nothing_else(name: str, noise: bytes) -> None:
     answers(DECODERS[name], noise)
+
+
+def test_a_number_of_the_state_beyond_63_bits_raises_nothing_else() -> None:
+    for valid in DECODERS["state"].valid:
+        for at in range(min(len(valid), 400)):
+            answers(DECODERS["state"], valid[:at] + b"\x80" + valid[at + 1 :])
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in CORPUS.glob("*.txt")))
