@@ -220,7 +220,7 @@ class Queues:
         return sorted(found)
 
     def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]], now: Now) -> None:
-        """Take over rows of kinds that are queues'. Raises AssertionError, ValueError, DecodeError, struct.error."""
+        """Take over rows of kinds that are queues'. Raises what ``records.state`` makes a CorruptState of."""
         others: list[tuple[StateKind, bytes, bytes]] = []
         for kind, key, value in sorted(stored, key=lambda row: row[:2]):
             if kind is StateKind.QUEUE_GROUP:
@@ -231,11 +231,8 @@ class Queues:
                 self.held.put(number, value)
             else:
                 others.append((kind, key, value))
-        try:
-            for kind, key, value in others:
-                rows.restore_row(self.groups, kind, key, value)
-        except OverflowError as error:
-            raise ValueError(str(error)) from error
+        for kind, key, value in others:
+            rows.restore_row(self.groups, kind, key, value)
         self._now = now
         for group in self.groups.values():
             group.reindex(now)
