@@ -22,7 +22,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import structlog
 
 from raftmq.amqp.declarations import LEASE_MS, Declared
-from raftmq.amqp.parts import PAUSE_S, Parts, Progress
+from raftmq.amqp.parts import PAUSE_MAX_S, PAUSE_S, Parts, Progress
 from raftmq.amqp.queue import Message, Queue, Taker, Verdict
 from raftmq.errors import NotFound, QueuePaused, RaftmqError
 
@@ -36,7 +36,6 @@ WAIT_MS = 10_000
 EXTEND_EVERY_S = LEASE_MS / 5_000
 SURPLUS_S = 0.2
 """How long a message waits here for a consumer to have room."""
-PAUSE_MAX_S = 1.0
 BURIAL_S = 1.0
 GATHER_S = 0.01
 

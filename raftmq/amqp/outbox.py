@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Generic, TypeVar
 
-from raftmq.amqp.parts import PAUSE_S, Parts, Progress
+from raftmq.amqp.parts import PAUSE_MAX_S, PAUSE_S, Parts, Progress
 from raftmq.amqp.queue import Receipt
 from raftmq.errors import RaftmqError
 
@@ -20,7 +20,6 @@ ItemT = TypeVar("ItemT")
 BATCH_MAX = 5_000
 BATCH_BYTES = 1024 * 1024
 """A single message may be larger."""
-PAUSE_MAX_S = 1.0
 
 
 class Outbox(ABC, Generic[ItemT]):

@@ -24,8 +24,8 @@ _log = structlog.get_logger(__name__)
 
 T = TypeVar("T")
 CALL_MS = 15_000
-PAUSE_S = 0.1
-"""Before what has failed, and may pass, is tried again."""
+PAUSE_S, PAUSE_MAX_S = 0.1, 1.0
+"""Before what has failed, and may pass, is tried again: the first time, and at most."""
 FORMER_LEADER_S = 0.5
 """How long a leader that was replaced may still take to answer."""
 NOTED_S = 60.0
