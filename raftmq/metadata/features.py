@@ -30,7 +30,7 @@ from raftmq.metadata.users import SessionEnded, UserEvent
 from raftmq.records.state import TopicKind
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 
-CLUSTER_VERSION = 11
+CLUSTER_VERSION = 12
 """The newest cluster version that this code understands."""
 BROUGHT = {
     1: "topics, producers, message ids, sessions, operations",
@@ -44,6 +44,7 @@ BROUGHT = {
     9: "logouts that end a session, Kafka's settings that topics keep, offsets deleted of topics that a group left",
     10: "transactions, topics that keep the newest record of each key",
     11: "numbered transactions, queues and exchanges of RabbitMQ's clients, and the settings that came with them",
+    12: "queues and topics of the clients of SQS and SNS, access keys",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
@@ -66,6 +67,7 @@ COMPACTION = 10  # topics may say that they are compacted, and leaders propose c
 TRANSACTIONS = 10  # there may be a topic of transactions, and with it all entries that belong to them
 NUMBERED_ENDS = 11  # coordinators may number the ends of transactions that keep their epoch
 AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each other of queues in their memory
+SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
 
 
 def needed_for(event: Event) -> int:
