@@ -37,6 +37,7 @@ from raftmq.broker.view import MetadataView, RoundRobin, positions_by_partition
 from raftmq.consumer_groups.types import TopicPartition
 from raftmq.errors import InvalidArgument, NotReady, OutOfOrderSequence, RaftmqError, UnknownProducer, UnknownTopic
 from raftmq.ids import GroupId, Offset, PartitionId
+from raftmq.metadata.features import RECORD_IDS
 from raftmq.metadata.image import PartitionRecord, TopicRecord
 from raftmq.records.batch import (
     HEADER_BYTES,
@@ -51,6 +52,7 @@ from raftmq.records.batch import (
     plain_records,
 )
 from raftmq.records.columns import check_keys
+from raftmq.records.named import check_record_ids, named_batch
 from raftmq.replica.append import Ack, Acks, AppendRequest, TopicLimits
 from raftmq.rpc.interceptor import told
 from raftmq.v1 import broker_pb2, queue_pb2, types_pb2
@@ -84,6 +86,8 @@ class ProduceMethod:
         _check_shape(request, topic)
         acks_of(request)
         timeout_ms = self._timeout_ms(request)
+        if request.record_ids:
+            self._view.expect_version(RECORD_IDS)
         if request.HasField("partition"):
             partition = self._view.partition(topic, request.partition)
             return Target(partition.group, timeout_ms, request.no_forward)
@@ -217,6 +221,8 @@ def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None
         raise InvalidArgument("neither a batch nor records", field="batch")
     if request.message_id:
         check_message_id(request.message_id, "message_id")
+    if request.record_ids:
+        _check_named(request)
     if request.HasField("transaction"):
         check_transaction(request.transaction)
     if request.HasField("expected_offset"):
@@ -231,12 +237,20 @@ def _check_shape(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> None
         check_keys(request.records, "records")
 
 
+def _check_named(request: broker_pb2.ProduceRequest) -> None:
+    if not request.HasField("partition"):
+        raise InvalidArgument("is required where records have ids: each partition knows its own", field="partition")
+    if request.message_id or request.HasField("expected_offset") or request.HasField("transaction"):
+        raise InvalidArgument("not beside a message id, an expected offset or a transaction", field="record_ids")
+    check_record_ids(request.record_ids, len(request.records))
+
+
 def _plain(request: broker_pb2.ProduceRequest, limits: TopicLimits) -> PlainRecords | None:
     """Plain records that ask for nothing special may share an entry with those of other requests; None: others. Where
     their partition, or a queue group, may be too deep for them, each request is judged by itself."""
     if not request.records or request.message_id or request.HasField("expected_offset"):
         return None
-    if request.HasField("transaction"):
+    if request.HasField("transaction") or request.record_ids:
         return None
     if limits.depth or limits.queue_groups:
         return None
@@ -253,6 +267,8 @@ def _batch_of(request: broker_pb2.ProduceRequest, topic: TopicRecord) -> Checked
         if not topic.settings.deletes:
             check_keys(request.batch, "batch.records")
         return checked
+    if request.record_ids:
+        return named_batch(request.records, request.record_ids, topic.settings.max_batch_bytes)
     made = make_batch(request.records, message_id=request.message_id, field="records")
     batch = check_batch(made, max_batch_bytes=topic.settings.max_batch_bytes, field="records")
     return batch if transaction is None else in_transaction(batch, transaction)
@@ -266,7 +282,7 @@ def acks_of(request: broker_pb2.ProduceRequest | queue_pb2.AckAndPublishRequest)
 
 
 def receipt_of(topic: TopicRecord, partition: PartitionId, ack: Ack) -> types_pb2.Receipt:
-    return types_pb2.Receipt(
+    receipt = types_pb2.Receipt(
         topic=topic.name,
         partition=partition,
         base_offset=ack.base_offset,
@@ -280,6 +296,9 @@ def receipt_of(topic: TopicRecord, partition: PartitionId, ack: Ack) -> types_pb
         sync_us=ack.sync_ms * 1000,
         replication_us=ack.replication_ms * 1000,
     )
+    for offset, is_duplicate, wall_ms in ack.places:
+        receipt.places.add(offset=offset, duplicate=is_duplicate, append_time_ms=wall_ms)
+    return receipt
 
 
 PRODUCE = "/raftmq.v1.Broker/Produce"

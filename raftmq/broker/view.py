@@ -13,7 +13,7 @@ from raftmq.broker.methods import DECISION_LIMIT_MS, MethodHandler, Responders
 from raftmq.consumer_groups.types import TopicPartition
 from raftmq.controller.controller import Controller
 from raftmq.controller.decisions import Decide
-from raftmq.errors import InvalidArgument, NotReady, UnknownPartition, UnknownTopic
+from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, UnknownPartition, UnknownTopic
 from raftmq.ids import GroupId, NodeId, Offset, PartitionId, Term
 from raftmq.metadata.features import raised_to
 from raftmq.metadata.image import NodeRecord, PartitionRecord, TopicRecord
@@ -133,6 +133,14 @@ class MetadataView:
             topic.settings.depth,
             [group for group in groups if group.settings.depth.holds_back] if groups else (),
         )
+
+    def expect_version(self, needed: int) -> None:
+        """Raises ClusterTooOld unless all nodes understand this cluster version, and none can be put back before it."""
+        if (version := self.cluster.image.cluster_version) < needed:
+            raise ClusterTooOld(
+                f"this needs cluster version {needed}, the cluster is at {version}: see 'raftmq cluster upgrade'",
+                metadata={"needed_version": str(needed), "cluster_version": str(version)},
+            )
 
     async def until_replayed(self, context: CallContext) -> None:
         """Return once this node knows at least what was committed when it started. Raises NotReady where that takes

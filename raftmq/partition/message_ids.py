@@ -13,12 +13,15 @@ itself comes out of the log too (``commands.WindowCommand``): all replicas agree
 
 As with sequences, the leader decides when it proposes, over the applied table and its own uncommitted batches, and
 every replica asserts the same decision when it applies.
+
+A batch may instead have an id for each record (``records.named``). Each is remembered as a batch of one record, in the
+same window. For these the content is not compared: the first record under an id wins, and later ones are left out.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 from raftmq.errors import InvalidArgument
 from raftmq.frozen import frozen
@@ -80,6 +83,12 @@ class NamedBatch:
             placement.log_tick,
         )
 
+    @classmethod
+    def of_records(cls, number: int, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
+        """One for each record of a batch, numbered from `number` on."""
+        first, rest = placement.base_offset, (placement.index, placement.term, placement.wall_ms, placement.log_tick)
+        return [cls(number + at, record_id, 1, 0, Offset(first + at), *rest) for at, record_id in enumerate(ids)]
+
     def encode(self) -> bytes:
         """A serialised MessageIdRow; the number is its key."""
         return storage_pb2.MessageIdRow(
@@ -118,15 +127,17 @@ class MessageIdTable:
         self.window = window
         self.total = total
         """Ids ever remembered: the number that the next one gets."""
-        # Invariant: in order of their numbers, which is the order of their log ticks too.
-        self._batches = {batch.message_id: batch for batch in sorted(batches, key=lambda batch: batch.number)}
+        self._order = deque(sorted(batches, key=lambda batch: batch.number))
+        """By number, which is the order of their log ticks too. A dict finds its first item only behind all that were
+        deleted."""
+        self._batches = {batch.message_id: batch for batch in self._order}
 
     def __len__(self) -> int:
         return len(self._batches)
 
     def __iter__(self) -> Iterator[NamedBatch]:
         """Oldest first."""
-        return iter(self._batches.values())
+        return iter(self._order)
 
     def get(self, message_id: str) -> NamedBatch | None:
         """Whether it still counts is for the caller to see."""
@@ -134,27 +145,34 @@ class MessageIdTable:
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
         """The original of `batch` as it counts at `log_tick`; None: it is new. Raises InvalidArgument."""
-        known = self._batches.get(batch.message_id)
-        if known is None or not self._counts(known, log_tick):
-            return None
-        return same_batch(known, batch)
+        known = self.original(batch.message_id, log_tick)
+        return None if known is None else same_batch(known, batch)
+
+    def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
+        """What came first under this id, if that counts at `log_tick`."""
+        known = self._batches.get(message_id)
+        return known if known is not None and self._counts(known, log_tick) else None
 
     def remember(self, batch: SentBatch, placement: LogPosition) -> NamedBatch:
         """`batch`, which is new, was appended."""
-        assert batch.message_id not in self._batches, "what no longer counts is forgotten first"
-        remembered = self._batches[batch.message_id] = NamedBatch.of(self.total, batch, placement)
+        return self._add(NamedBatch.of(self.total, batch, placement))
+
+    def remember_records(self, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
+        """Records with these ids, which are new, were appended."""
+        return [self._add(named) for named in NamedBatch.of_records(self.total, ids, placement)]
+
+    def _add(self, named: NamedBatch) -> NamedBatch:
+        assert named.message_id not in self._batches, "what no longer counts is forgotten first"
+        self._batches[named.message_id] = named
+        self._order.append(named)
         self.total += 1
-        return remembered
+        return named
 
     def forget(self, log_tick: int) -> list[NamedBatch]:
         """Forget what no longer counts at `log_tick`; returns it."""
         gone: list[NamedBatch] = []
-        for batch in self._batches.values():
-            if self._counts(batch, log_tick):
-                break
-            gone.append(batch)
-        for batch in gone:
-            del self._batches[batch.message_id]
+        while self._order and not self._counts(self._order[0], log_tick):
+            gone.append(self._batches.pop(self._order.popleft().message_id))
         return gone
 
     def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
@@ -189,17 +207,26 @@ class MessageIdOverlay:
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
         """See ``MessageIdTable.find``. `log_tick` is that of the entry which is to carry the batch."""
-        known = self._batches.get(batch.message_id) or self._table.get(batch.message_id)
-        if known is None or not self._counts(known, log_tick):
-            return None
-        return same_batch(known, batch)
+        known = self.original(batch.message_id, log_tick)
+        return None if known is None else same_batch(known, batch)
+
+    def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
+        """See ``MessageIdTable.original``."""
+        known = self._batches.get(message_id) or self._table.get(message_id)
+        return known if known is not None and self._counts(known, log_tick) else None
 
     def note(self, batch: SentBatch, placement: LogPosition) -> None:
         """`batch`, which is new, has been proposed at `placement`."""
-        remembered = NamedBatch.of(self._total, batch, placement)
-        self._batches[batch.message_id] = remembered
-        self._next = remembered.number + 1
-        self._note(placement.index, remembered)
+        self._note_named([NamedBatch.of(self._total, batch, placement)], placement.index)
+
+    def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:
+        """Records with these ids, which are new, have been proposed at `placement`."""
+        self._note_named(NamedBatch.of_records(self._total, ids, placement), placement.index)
+
+    def _note_named(self, named: Sequence[NamedBatch], index: LogIndex) -> None:
+        self._note(index, *named)
+        self._batches.update((one.message_id, one) for one in named)
+        self._next = named[-1].number + 1
 
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
         """`window` has been proposed. What the one before has forgotten by then stays forgotten under a wider one."""
@@ -220,9 +247,9 @@ class MessageIdOverlay:
     def _total(self) -> int:
         return max(self._table.total, self._next)
 
-    def _note(self, index: LogIndex, noted: NamedBatch | Window) -> None:
+    def _note(self, index: LogIndex, *noted: NamedBatch | Window) -> None:
         assert not self._noted or self._noted[-1][0] < index, "entries are noted in log order"
-        self._noted.append((index, noted))
+        self._noted.extend((index, one) for one in noted)
 
     def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
         window = self.window
@@ -256,6 +283,13 @@ class Overlay:
         if batch.message_id:
             self._message_ids.note(batch, placement)
         self._producers.note(batch, placement)
+
+    def originals(self, ids: Sequence[str], log_tick: int) -> list[NamedBatch | None]:
+        """For each of `ids` what came first under it, as it counts in an entry of `log_tick`."""
+        return [self._message_ids.original(record_id, log_tick) for record_id in ids]
+
+    def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:
+        self._message_ids.note_records(ids, placement)
 
     def producer(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
         """See ``ProducerOverlay.get``."""

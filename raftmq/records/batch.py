@@ -40,8 +40,10 @@ VERDICTS_VERSION = 2
 """Of a batch that is one entry with verdicts of queue groups: they follow its header, as a field of their own."""
 TRANSACTION_VERSION = 3
 """Of a batch of a transaction, and of the marker at its end."""
-_VERDICTS_TAG = b"\xa2\x06"
-"""Of field 100, with a length."""
+RECORD_IDS_VERSION = 4
+"""Of a batch with an id for each of its records: they follow its header, too (``records.named``)."""
+_APPENDIX_TAG = b"\xa2\x06"
+"""Of field 100, with a length: what follows a header."""
 
 FLAG_TRANSACTIONAL = 1
 FLAG_CONTROL = 2
@@ -98,10 +100,14 @@ class CheckedBatch:
     """The highest of its records', as its header says."""
     transaction: ProducerId = ProducerId(0)
     """The producer whose transaction it belongs to; 0: none's."""
+    record_ids: tuple[str, ...] = ()
+    """One for each record, or none; `header_bytes` ends with them."""
 
     @property
     def version(self) -> int:
         """Of the entry that holds it."""
+        if self.record_ids:
+            return RECORD_IDS_VERSION
         return TRANSACTION_VERSION if self.transaction else BATCH_VERSION
 
     @property
@@ -447,9 +453,9 @@ def _parse(payload: bytes, field: str) -> types_pb2.RecordSet:
 
 
 def merge_header(stored: bytes, into: types_pb2.BatchHeader) -> None:
-    """Read the header of a stored batch, as its readers may see it: without verdicts that are one entry with it."""
+    """Read the header of a stored batch, as its readers may see it: without the verdicts or ids that follow it."""
     into.MergeFromString(stored)
-    if _VERDICTS_TAG in stored:
+    if _APPENDIX_TAG in stored:
         into.DiscardUnknownFields()
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from heapq import heapify, heappop, heappush
 from itertools import count
+from typing import NamedTuple
 
 from raftmq.errors import DeadlineExceeded, LeadershipLost, Outcome, RaftmqError
 from raftmq.frozen import frozen
@@ -42,6 +43,14 @@ class Acks(IntEnum):
     NONE = 4
 
 
+class Place(NamedTuple):
+    """Where the record of an id is, and since when."""
+
+    offset: Offset
+    is_duplicate: bool
+    wall_ms: int
+
+
 @frozen
 class Ack:
     """A positive answer. ``base_offset`` None: a duplicate so old that its offset is no longer known."""
@@ -56,6 +65,8 @@ class Ack:
     queue_ms: int
     sync_ms: int
     replication_ms: int
+    places: Sequence[Place] = ()
+    """Of a batch with ids for its records: one for each that was sent. `count` is of those that were appended."""
 
 
 @dataclass(slots=True)
@@ -74,6 +85,7 @@ class PendingAck:
     wall_ms: int = 0
     queue_ms: int = 0
     """How long the records waited for the append."""
+    places: Sequence[Place] = ()
     ended: bool = False
 
     def end(self, answer: Ack | RaftmqError) -> None:
@@ -375,8 +387,8 @@ class Traffic:
             return
         flow = self.produced[group]
         flow.batches += 1
-        flow.records += batch.count
-        flow.bytes += len(batch.payload)
+        flow.records += ack.count
+        flow.bytes += len(batch.payload) * ack.count // batch.count  # duplicates among its records are left out
         if acks in (Acks.ALL, Acks.QUORUM):
             self.stages["queue"].add(ack.queue_ms / 1000)
             self.stages["sync"].add(ack.sync_ms / 1000)

@@ -35,7 +35,7 @@ from raftmq.errors import (
 from raftmq.ids import LeaseId, LogIndex, Offset, ProducerId, QueueId, ReplicaId, Term, Tick, WallMs
 from raftmq.partition import commands
 from raftmq.partition.machine import PartitionMachine
-from raftmq.partition.message_ids import Overlay, Window
+from raftmq.partition.message_ids import NamedBatch, Overlay, Window
 from raftmq.partition.producers import Duplicate, LogPosition, joined, knows_end
 from raftmq.partition.queues.codec import add_settles
 from raftmq.partition.queues.commands import Reserve, Settle
@@ -49,6 +49,7 @@ from raftmq.records.batch import (
     merge_records,
     transaction_end,
 )
+from raftmq.records.named import only
 from raftmq.replica.accumulator import LINGER_MAX, BatchAccumulator
 from raftmq.replica.append import (
     Ack,
@@ -59,6 +60,7 @@ from raftmq.replica.append import (
     PendingAck,
     PendingAcks,
     PendingAppend,
+    Place,
     nodes_of,
 )
 from raftmq.replica.depth import DepthContext, DepthLimiter
@@ -136,6 +138,19 @@ def _effects(settled: Sequence[Settle]) -> frozenset[Effect]:
     records: list[Effect] = [(op.group, op.lease, offset) for op in settled for offset in op.offsets]
     keys: list[Effect] = [(op.group, key) for op in settled for key in op.processed_keys if key]
     return frozenset([*records, *keys])
+
+
+def _places(ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: Offset, wall_ms: int) -> list[Place]:
+    """Where the record of each of `ids` is, if those without an original are appended at `offset`, each id once."""
+    new: dict[str, Offset] = {}
+    places: list[Place] = []
+    for record_id, original in zip(ids, originals, strict=True):
+        if original is not None:
+            places.append(Place(original.base_offset, True, original.wall_ms))
+        else:
+            is_repeated = record_id in new
+            places.append(Place(new.setdefault(record_id, Offset(offset + len(new))), is_repeated, wall_ms))
+    return places
 
 
 OVERLOAD_RETRY_MS = 50
@@ -226,6 +241,9 @@ class PartitionLeader:
         assert self._overlay is not None
         self.flush(now, wall_ms)  # records that came before this batch go before it
         stamp = self.group.stamp(now, wall_ms)
+        if batch.record_ids:
+            self._append_named(append, batch, now, stamp, room)
+            return
         try:
             decision = self._overlay.decide(batch, stamp[0])
         except (OutOfOrderSequence, UnknownProducer) as refusal:
@@ -248,15 +266,41 @@ class PartitionLeader:
                 f"the next record gets offset {offset}, not {request.expected_offset}", field="expected_offset",
                 metadata={"log_end_offset": str(offset)},
             )  # fmt: skip
+        index = self._propose_batch(batch, room, draft)
+        if request.settled:
+            self._settled_batches.proposed(index, request.settled)
+        self._overlay.note(batch, LogPosition(offset, index, self.term, WallMs(stamp[1]), stamp[0]))
+        self._await_ack(self._pending_ack(append, index, offset, now, stamp[1]), now)
+
+    def _append_named(
+        self, append: PendingAppend, batch: CheckedBatch, now: Tick, stamp: tuple[int, int], room: DepthContext | None
+    ) -> None:
+        """Append the records whose ids are new. The originals of the others may be uncommitted, but they come before
+        these in the log: so the request waits for one entry, its own or that of the newest original."""
+        assert self._overlay is not None
+        originals, offset = self._overlay.originals(batch.record_ids, stamp[0]), self.group.end_offset
+        places = _places(batch.record_ids, originals, offset, stamp[1])
+        if positions := [position for position, place in enumerate(places) if not place.is_duplicate]:
+            new = only(batch, positions)
+            index = self._propose_batch(new, room, self._settled_batches.draft(new, stamp, ()))
+            self._overlay.note_records(
+                new.record_ids, LogPosition(offset, index, self.term, WallMs(stamp[1]), stamp[0])
+            )
+            pending = self._pending_ack(append, index, offset, now, stamp[1])
+        else:
+            newest = max(filter(None, originals), key=lambda original: original.number)
+            pending = self._pending_ack(append, newest.log_index, newest.base_offset, now, newest.wall_ms)
+            pending.term, pending.duplicate, pending.queue_ms = newest.term, True, 0
+        pending.count, pending.places = len(positions), places
+        self._await_ack(pending, now)
+
+    def _propose_batch(self, batch: CheckedBatch, room: DepthContext | None, draft: Proposal) -> LogIndex:
         if room is not None:
             self._make_room(batch, room, draft)
         index = self._propose(draft)
         if room is not None:
             self._gate.appended(index, batch)
-        if request.settled:
-            self._settled_batches.proposed(index, request.settled)
-        self._overlay.note(batch, LogPosition(offset, index, self.term, WallMs(stamp[1]), stamp[0]))
-        self._await_ack(self._pending_ack(append, index, offset, now, stamp[1]), now)
+        return index
 
     def _make_room(self, batch: CheckedBatch, room: DepthContext, draft: Proposal) -> None:
         """Trim the log so far that `batch`, which is in `draft`, has room; or raise what refuses it. Nothing is trimmed
@@ -313,8 +357,10 @@ class PartitionLeader:
 
     def is_duplicate(self, batch: CheckedBatch, now: Tick, wall_ms: int) -> bool:
         """`batch` was appended before, and is sent again."""
-        if self._overlay is None or not (batch.producer_id or batch.message_id):
+        if self._overlay is None or not (batch.producer_id or batch.message_id or batch.record_ids):
             return False
+        if batch.record_ids:
+            return all(self._overlay.originals(batch.record_ids, self.group.stamp(now, wall_ms)[0]))
         try:
             return isinstance(self._overlay.decide(batch, self.group.stamp(now, wall_ms)[0]), Duplicate)
         except RaftmqError:
@@ -512,7 +558,7 @@ class PartitionLeader:
         index = LogIndex(0) if pending.base_offset is None else pending.index
         return Ack(
             pending.base_offset, pending.count, pending.term, index, pending.wall_ms, replicas, pending.duplicate,
-            pending.queue_ms, sync_ms, replication_ms,
+            pending.queue_ms, sync_ms, replication_ms, pending.places,
         )  # fmt: skip
 
     def tick(self, now: Tick) -> None:

@@ -114,6 +114,7 @@ class ProduceRequest(_message.Message):
     EXPECTED_OFFSET_FIELD_NUMBER: _builtins.int
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    RECORD_IDS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     """Unset: by each key's hash slot; records without a key go along with the others, or as the server likes."""
@@ -151,6 +152,14 @@ class ProduceRequest(_message.Message):
         need neither; what makes a retry safe is a `message_id`.
         """
 
+    @_builtins.property
+    def record_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With plain records: an id for each of them, 1 to 256 bytes; at most 1,000. The first record under an id wins, whatever
+        later ones hold: they are left out, also within one call. The others are appended in their order, as one batch.
+        `Receipt.places` tells of each. The partition remembers these ids as it does a `message_id`, and among those. Needs
+        `partition`; not beside `message_id`, `expected_offset` or `transaction`. From cluster version 12 on.
+        """
+
     def __init__(
         self,
         *,
@@ -164,10 +173,11 @@ class ProduceRequest(_message.Message):
         expected_offset: _builtins.int | None = ...,
         message_id: _builtins.str = ...,
         transaction: _types_pb2.Transaction | None = ...,
+        record_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "batch", b"batch", "expected_offset", b"expected_offset", "partition", b"partition", "timeout", b"timeout", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "records", b"records", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_offset: _TypeAlias = _typing.Literal["expected_offset"]  # noqa: Y015
     _WhichOneofArgType__expected_offset: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset"]  # noqa: Y015
@@ -1343,6 +1353,7 @@ class GetServerInfoResponse(_message.Message):
     Purge, `leave`, `key_run_max` and `fill` of ReceiveRequest, `ReceiveResponse.ready`, `ReleaseRequest.undelivered`,
     `ExtendRequest.alone`, the settings of queue groups from `depth_counts_leased` on; ListTemporaryQueues;
     the service Plans; ListConcerns, FindKey and what else the console asks of Monitoring.
+    13: `ProduceRequest.record_ids`, `QueueMessage.first_delivery_time_ms`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

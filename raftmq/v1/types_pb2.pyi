@@ -586,6 +586,7 @@ class Receipt(_message.Message):
     QUEUE_US_FIELD_NUMBER: _builtins.int
     SYNC_US_FIELD_NUMBER: _builtins.int
     REPLICATION_US_FIELD_NUMBER: _builtins.int
+    PLACES_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     base_offset: _builtins.int
@@ -604,6 +605,12 @@ class Receipt(_message.Message):
     def replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Nodes on whose disks the batch was known to be when it was acknowledged."""
 
+    @_builtins.property
+    def places(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecordPlace]:
+        """Where the request had `record_ids`: one for each of its records. The fields above are about those that were appended now;
+        if none was, `duplicate` is set, `count` is 0, and the rest is about the newest of the originals.
+        """
+
     def __init__(
         self,
         *,
@@ -619,13 +626,42 @@ class Receipt(_message.Message):
         queue_us: _builtins.int = ...,
         sync_us: _builtins.int = ...,
         replication_us: _builtins.int = ...,
+        places: _abc.Iterable[Global___RecordPlace] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_base_offset", b"_base_offset", "base_offset", b"base_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_base_offset", b"_base_offset", "append_time_ms", b"append_time_ms", "base_offset", b"base_offset", "count", b"count", "duplicate", b"duplicate", "leader_epoch", b"leader_epoch", "log_index", b"log_index", "partition", b"partition", "queue_us", b"queue_us", "replicas", b"replicas", "replication_us", b"replication_us", "sync_us", b"sync_us", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_base_offset", b"_base_offset", "append_time_ms", b"append_time_ms", "base_offset", b"base_offset", "count", b"count", "duplicate", b"duplicate", "leader_epoch", b"leader_epoch", "log_index", b"log_index", "partition", b"partition", "places", b"places", "queue_us", b"queue_us", "replicas", b"replicas", "replication_us", b"replication_us", "sync_us", b"sync_us", "topic", b"topic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__base_offset: _TypeAlias = _typing.Literal["base_offset"]  # noqa: Y015
     _WhichOneofArgType__base_offset: _TypeAlias = _typing.Literal["_base_offset", b"_base_offset"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__base_offset) -> _WhichOneofReturnType__base_offset | None: ...
 
 Global___Receipt: _TypeAlias = Receipt  # noqa: Y015
+
+@_typing.final
+class RecordPlace(_message.Message):
+    """Where the record of an id is."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OFFSET_FIELD_NUMBER: _builtins.int
+    DUPLICATE_FIELD_NUMBER: _builtins.int
+    APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    duplicate: _builtins.bool
+    """Another one came first under this id, and that is the one at `offset`."""
+    append_time_ms: _builtins.int
+    def __init__(
+        self,
+        *,
+        offset: _builtins.int = ...,
+        duplicate: _builtins.bool = ...,
+        append_time_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_time_ms", b"append_time_ms", "duplicate", b"duplicate", "offset", b"offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RecordPlace: _TypeAlias = RecordPlace  # noqa: Y015

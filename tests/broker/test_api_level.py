@@ -30,6 +30,7 @@ LEVELS = {
     11: "Transactions: BeginTransaction EndTransaction Enlist ListTransactions DescribeTransaction AbortTransaction",
     12: "Admin: CreateTopics; Queue: Purge ListTemporaryQueues; Plans: MakePlan ApplyPlan; "
     "Monitoring: ScanPartition FindKey ListConcerns CountDeadLetters ListMessages DescribeSettings",
+    13: "",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 
@@ -38,7 +39,7 @@ def test_every_method_came_with_a_level() -> None:
     brought = [
         f"{service}.{method}"
         for row in LEVELS.values()
-        for service, methods in (part.split(": ") for part in row.split("; "))
+        for service, methods in (part.split(": ") for part in row.split("; ") if part)
         for method in methods.split()
     ]
     assert len(brought) == len(set(brought))

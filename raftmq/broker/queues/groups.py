@@ -9,7 +9,7 @@ from raftmq.broker.deadlines import CallContext
 from raftmq.broker.fields import expect_named
 from raftmq.broker.methods import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
 from raftmq.broker.view import NAME_SHOWN, MetadataView
-from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, UnknownQueueGroup
+from raftmq.errors import InvalidArgument, NotReady, UnknownQueueGroup
 from raftmq.ids import CONTROLLER_GROUP
 from raftmq.metadata.features import SWEEPS
 from raftmq.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, check_settings
@@ -45,11 +45,7 @@ class QueueGroupMethods:
 
     def expect_sweeps(self) -> None:
         """Raises ClusterTooOld where some nodes may be unable to purge, or to give a message a lease of its own."""
-        if (version := self._view.cluster.image.cluster_version) < SWEEPS:
-            raise ClusterTooOld(
-                f"this needs cluster version {SWEEPS}, the cluster is at {version}: see 'raftmq cluster upgrade'",
-                metadata={"needed_version": str(SWEEPS), "cluster_version": str(version)},
-            )
+        self._view.expect_version(SWEEPS)
 
     def info(self, topic: str, group: QueueGroupRecord) -> queue_pb2.QueueGroupInfo:
         return queue_pb2.QueueGroupInfo(

@@ -399,6 +399,30 @@ class MessageIdRow(_message.Message):
 Global___MessageIdRow: _TypeAlias = MessageIdRow  # noqa: Y015
 
 @_typing.final
+class BatchRecordIds(_message.Message):
+    """Appended to the serialised BatchHeader of a stored batch of version 4, from cluster version 12 on: an id for each record. Never
+    taken from a client, never given to one.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        ids: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ids", b"ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BatchRecordIds: _TypeAlias = BatchRecordIds  # noqa: Y015
+
+@_typing.final
 class AppliedRow(_message.Message):
     """Value of a partition's "applied" row in the `state` family."""
 
