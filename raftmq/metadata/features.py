@@ -67,6 +67,7 @@ COMPACTION = 10  # topics may say that they are compacted, and leaders propose c
 TRANSACTIONS = 10  # there may be a topic of transactions, and with it all entries that belong to them
 NUMBERED_ENDS = 11  # coordinators may number the ends of transactions that keep their epoch
 AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each other of queues in their memory
+FIRST_DELIVERIES = 12  # leaders may propose commands of version 9: groups keep the time of each first delivery
 RECORD_IDS = 12  # leaders may append batches with an id for each record (``records.batch.RECORD_IDS_VERSION``)
 SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
 

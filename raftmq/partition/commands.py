@@ -24,6 +24,7 @@ from raftmq.partition.queues.commands import (
     Settle,
     Sweep,
 )
+from raftmq.partition.queues.settings import TIMED_RULES
 from raftmq.protobuf import from_message, to_fields
 from raftmq.records.state import PoisonEntry, parse_strictly
 
@@ -46,7 +47,9 @@ FOLD_VERSION = 7
 SWEEP_VERSION = 8
 """Of what is asked of queue groups, where records are swept, released undelivered, granted in runs or given deadlines
 of their own, or a group gets settings that came with that. From ``metadata.features.SWEEPS`` on."""
-NEWEST_VERSION = SWEEP_VERSION
+TIMED_VERSION = 9
+"""The same, where a group is told to keep the times of first deliveries. From ``features.FIRST_DELIVERIES`` on."""
+NEWEST_VERSION = TIMED_VERSION
 
 
 @frozen
@@ -108,6 +111,8 @@ def version_of(command: PartitionCommand) -> int:
 
 def _version_of_op(op: QueueOp) -> int:
     match op:
+        case Configure(settings=settings) if settings.rules >= TIMED_RULES:
+            return TIMED_VERSION
         case Sweep() | Retime() | Settle(undelivered=True):
             return SWEEP_VERSION
         case Grant(run_max=run_max) if run_max:

@@ -539,6 +539,7 @@ class QueueMessage(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
     APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
+    FIRST_DELIVERY_TIME_MS_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     offset: _builtins.int
     token: _builtins.bytes
@@ -549,6 +550,8 @@ class QueueMessage(_message.Message):
     """How many of those have failed."""
     append_time_ms: _builtins.int
     """When it was appended, in milliseconds since the Unix epoch."""
+    first_delivery_time_ms: _builtins.int
+    """When it was first handed out, by the same clock; a redrive does not change it. 0: before cluster version 12."""
     @_builtins.property
     def record(self) -> _types_pb2.Record: ...
     def __init__(
@@ -561,10 +564,11 @@ class QueueMessage(_message.Message):
         attempt: _builtins.int = ...,
         failures: _builtins.int = ...,
         append_time_ms: _builtins.int = ...,
+        first_delivery_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_time_ms", b"append_time_ms", "attempt", b"attempt", "failures", b"failures", "offset", b"offset", "partition", b"partition", "record", b"record", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_time_ms", b"append_time_ms", "attempt", b"attempt", "failures", b"failures", "first_delivery_time_ms", b"first_delivery_time_ms", "offset", b"offset", "partition", b"partition", "record", b"record", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -11,6 +11,8 @@ import pytest
 from raftmq.broker.fields import milliseconds
 from raftmq.broker.queues.receive import pack_token, unpack_token
 from raftmq.errors import LeaseExpired
+from raftmq.metadata.features import CLUSTER_VERSION
+from raftmq.replica.queues import settings
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.broker.queue_nodes import Queues, running, values
 
@@ -93,3 +95,36 @@ def test_one_call_takes_what_is_ready_in_all_partitions_of_its_node(queues: Queu
     assert (len(first), len(filled), len({message.partition for message in filled})) == (2, 6, 3)
     queues.settle_all("Release", filled, "wide")
     assert len(Counter(message.partition for message in queues.take(10, "wide"))) == 1, "only where it is asked for"
+
+
+@pytest.mark.parametrize("has_times", [True, False])
+def test_the_time_of_the_first_delivery_is_kept(
+    queues: Queues, has_times: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not has_times:
+        monkeypatch.setattr(settings, "FIRST_DELIVERIES", CLUSTER_VERSION + 1)
+    queues.declare(lease_ms=1_000)
+    queues.send(0, 1, 2, 3)
+    queues.pass_time(2)
+    before, (released, alone, unseen, _) = queues.wall_ms, queues.take()
+    first = released.first_delivery_time_ms
+    assert before <= first <= queues.wall_ms if has_times else first == 0
+    queues.settle_all("Release", [released])
+    queues.settle_all("Extend", [alone], lease=milliseconds(200), alone=True)
+    queues.settle_all("Release", [unseen], undelivered=True)
+    queues.stop(queues.lead)
+    for _ in range(2):
+        queues.pass_time(5)
+        times = {message.offset: message.first_delivery_time_ms for message in queues.take()}
+        assert (times[0], times[1], times[3]) == (first, first, first)
+        assert (times[2] > first) == has_times
+
+
+def test_delayed_messages_are_counted_so_before_anybody_has_received(queues: Queues) -> None:
+    queues.declare()
+    queues.send(0, 1, deliver_at_ms=queues.wall_ms + 5_000)
+    queues.send(2)
+    counts = queues.counts()
+    assert (counts.ready, counts.delayed, counts.unseen) == (1, 2, 0)
+    queues.pass_time(6)
+    assert (queues.counts().ready, queues.counts().delayed) == (3, 0)

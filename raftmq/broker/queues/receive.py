@@ -198,10 +198,11 @@ class ReceiveMethod:
         response = queue_pb2.ReceiveResponse(header=header, lease=lasts, waited=waited, ready=received.ready)
         # Assigning fields takes less time than naming them as arguments, and `record` is copied only once.
         add, secret, pack = response.messages.add, received.secret, partial(_TOKEN.pack, TOKEN_VERSION, partition)
-        for lease, offset, record, attempt, failures, wall_ms in received.deliveries:
+        for lease, offset, record, attempt, failures, wall_ms, first_ms in received.deliveries:
             message = add()
             message.partition, message.offset, message.token = partition, offset, pack(lease, offset, secret)
             message.attempt, message.failures, message.append_time_ms = attempt, failures, wall_ms
+            message.first_delivery_time_ms = first_ms
             message.record.CopyFrom(record)
         return response
 

@@ -857,6 +857,7 @@ class QueueLeaseRow(_message.Message):
     RESERVED_FIELD_NUMBER: _builtins.int
     PRODUCER_ID_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
+    GRANTED_MS_FIELD_NUMBER: _builtins.int
     worker: _builtins.str
     secret: _builtins.bytes
     deadline: _builtins.int
@@ -872,6 +873,8 @@ class QueueLeaseRow(_message.Message):
     """The producer whose transaction has the messages, which end with it and not at the deadline; 0: none."""
     origin: _builtins.int
     """Of a record with a deadline of its own: the lease that granted it, which its token names; 0: this one."""
+    granted_ms: _builtins.int
+    """Wall stamp of its grant. From rules 12 on."""
     @_builtins.property
     def offsets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Ascending."""
@@ -891,10 +894,11 @@ class QueueLeaseRow(_message.Message):
         reserved: _builtins.bytes = ...,
         producer_id: _builtins.int = ...,
         origin: _builtins.int = ...,
+        granted_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "deadline", b"deadline", "offsets", b"offsets", "origin", b"origin", "outstanding", b"outstanding", "parked", b"parked", "producer_id", b"producer_id", "released", b"released", "reserved", b"reserved", "retried", b"retried", "secret", b"secret", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acked", b"acked", "deadline", b"deadline", "granted_ms", b"granted_ms", "offsets", b"offsets", "origin", b"origin", "outstanding", b"outstanding", "parked", b"parked", "producer_id", b"producer_id", "released", b"released", "reserved", b"reserved", "retried", b"retried", "secret", b"secret", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -914,6 +918,7 @@ class QueueRecordsRow(_message.Message):
     HANDOUTS_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
     REDRIVES_FIELD_NUMBER: _builtins.int
+    FIRST_DELIVERED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
@@ -930,6 +935,10 @@ class QueueRecordsRow(_message.Message):
     def failures(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     @_builtins.property
     def redrives(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def first_delivered(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """From rules 12 on."""
+
     def __init__(
         self,
         *,
@@ -941,10 +950,11 @@ class QueueRecordsRow(_message.Message):
         handouts: _abc.Iterable[_builtins.int] | None = ...,
         failures: _abc.Iterable[_builtins.int] | None = ...,
         redrives: _abc.Iterable[_builtins.int] | None = ...,
+        first_delivered: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["due", b"due", "expires", b"expires", "failures", b"failures", "handouts", b"handouts", "keys", b"keys", "lanes", b"lanes", "priorities", b"priorities", "redrives", b"redrives"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["due", b"due", "expires", b"expires", "failures", b"failures", "first_delivered", b"first_delivered", "handouts", b"handouts", "keys", b"keys", "lanes", b"lanes", "priorities", b"priorities", "redrives", b"redrives"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -339,6 +339,10 @@ class Granted:
     offsets: Sequence[int]
     again: Mapping[int, tuple[int, int]]
     """(attempt, failures) of records that were delivered before."""
+    wall_ms: int = 0
+    """When it was granted; 0: the group's rules do not keep such times."""
+    first_ms: Mapping[int, int] = field(default_factory=dict)
+    """When the records in `again` were first delivered, as far as that is known."""
 
     def attempt(self, offset: int) -> int:
         """Which delivery of this record it is, from 1."""

@@ -22,7 +22,7 @@ from typing import NamedTuple
 from raftmq.frozen import frozen
 from raftmq.ids import LeaseId
 from raftmq.partition.queues.index import Dispatch, KeyQueues, Schedule
-from raftmq.partition.queues.leases import Breaker, Leases, Rate, TokenBucket
+from raftmq.partition.queues.leases import Breaker, Lease, Leases, Rate, TokenBucket
 from raftmq.partition.queues.offset_set import WIDTH as PAGE
 from raftmq.partition.queues.offset_set import OffsetSet, StoredOffsetSet, members
 from raftmq.partition.queues.records import SHIFT, WIDTH, Held, Parked, ParkedRecord, ProcessedKeys, Records
@@ -283,9 +283,13 @@ class QueueGroup:
         if key:
             self.keys.give_back(key)
 
-    def count_delivery(self, offset: int) -> None:
-        """A delivery has ended without an acknowledgement."""
-        self.records.set(self.records.deliveries, offset, self.records.deliveries[offset] + 1)
+    def count_delivery(self, offset: int, lease: Lease) -> None:
+        """A delivery under `lease` has ended without an acknowledgement."""
+        records = self.records
+        before = records.deliveries[offset]
+        if not before:
+            records.set(records.first_delivered, offset, lease.granted_ms)
+        records.set(records.deliveries, offset, before + 1)
 
     def park(self, offset: int, reason: str, error: str, now: Now) -> None:
         """Park a record that is in no state any more."""

@@ -36,7 +36,17 @@ SETTLED_MAX = 4096
 class Lease:
     """Invariant: `outstanding` and the masks in `settled` are disjoint."""
 
-    __slots__ = ("deadline", "offsets", "origin", "outstanding", "producer_id", "secret", "settled", "worker")
+    __slots__ = (
+        "deadline",
+        "granted_ms",
+        "offsets",
+        "origin",
+        "outstanding",
+        "producer_id",
+        "secret",
+        "settled",
+        "worker",
+    )
 
     def __init__(
         self, worker: str, secret: bytes, deadline: int, offsets: array[int], producer_id: ProducerId = NOBODY
@@ -49,6 +59,8 @@ class Lease:
         """Whose transaction ends it; NOBODY: it is a worker's."""
         self.origin = LeaseId(0)
         """The lease that its one record has moved out of; 0: none."""
+        self.granted_ms = 0
+        """Wall stamp of the entry that delivered its records; 0: the group's rules do not keep it."""
         self.offsets = offsets
         """Ascending."""
         self.outstanding = (1 << len(offsets)) - 1
@@ -56,6 +68,12 @@ class Lease:
         self.settled: dict[int, int] | None = None
         """Masks of positions by ``SettleKind``, or RESERVED. None: nothing is settled; it takes less memory than a
         dict."""
+
+    def part(self, deadline: int, offsets: array[int], producer_id: ProducerId = NOBODY) -> Lease:
+        """A lease for those of its records that move out of it."""
+        part = Lease(self.worker, self.secret, deadline, offsets, producer_id)
+        part.granted_ms = self.granted_ms
+        return part
 
     def position(self, offset: int) -> int | None:
         """Of an offset, if the lease has it."""
@@ -106,6 +124,7 @@ class Lease:
             reserved=to_bytes(settled(RESERVED, 0)),
             producer_id=self.producer_id,
             origin=self.origin,
+            granted_ms=self.granted_ms,
         ).SerializeToString()
 
     @classmethod
@@ -113,7 +132,7 @@ class Lease:
         """Raises ValueError, DecodeError."""
         row = queues_pb2.QueueLeaseRow.FromString(value)
         lease = cls(row.worker, row.secret, row.deadline, array("Q", row.offsets), ProducerId(row.producer_id))
-        lease.origin = LeaseId(row.origin)
+        lease.origin, lease.granted_ms = LeaseId(row.origin), row.granted_ms
         lease.outstanding = int.from_bytes(row.outstanding, "little")
         stored = {
             SettleKind.ACK: row.acked, SettleKind.RELEASE: row.released,

@@ -12,7 +12,7 @@ from raftmq.partition.queues import commands
 from raftmq.partition.queues.commands import DONE, Cause, Done, Refusal, Refused, SettleKind, Status
 from raftmq.partition.queues.group import Now, QueueCounter, QueueGroup
 from raftmq.partition.queues.leases import RESERVED, Lease
-from raftmq.partition.queues.settings import AtEnd
+from raftmq.partition.queues.settings import TIMED_RULES, AtEnd
 
 LEASE_EXPIRED = "LEASE_EXPIRED"
 """Why a record is parked whose last lease ran out."""
@@ -84,16 +84,20 @@ def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
         group.drain.take(group.rate, now.log_tick, count)
     lease_id, group.next_lease = group.next_lease, LeaseId(group.next_lease + 1)
     deadline = now.log_tick + (op.lease_ms or settings.lease_ms)
-    group.leases.add(lease_id, Lease(op.worker, op.secret, deadline, array("Q", sorted(offsets))))
+    lease = Lease(op.worker, op.secret, deadline, array("Q", sorted(offsets)))
+    lease.granted_ms = now.wall_ms if settings.rules >= TIMED_RULES else 0
+    group.leases.add(lease_id, lease)
     group.counters[QueueCounter.DELIVERED] += count
     again: dict[int, tuple[int, int]] = {}
     if group.records.deliveries.pages:
         deliveries, failures = group.records.deliveries, group.records.failures
         again = {offset: (deliveries[offset] + 1, failures[offset]) for offset in offsets if deliveries[offset]}
+    first = group.records.first_delivered
+    first_ms = {offset: first[offset] for offset in again if first[offset]}
     if group.is_ordered:
         for offset in offsets:
             group.lease(offset)
-    return commands.Granted(lease_id, deadline, offsets.tolist(), again)
+    return commands.Granted(lease_id, deadline, offsets.tolist(), again, lease.granted_ms, first_ms)
 
 
 def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[int]:
@@ -195,16 +199,16 @@ def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: in
         case SettleKind.RELEASE:
             group.counters[QueueCounter.RELEASED] += 1
             if not op.undelivered:
-                group.count_delivery(offset)
+                group.count_delivery(offset, lease)
                 return _come_back(group, offset, "", now)
             group.give_back(offset, now)
         case SettleKind.RETRY:
             group.counters[QueueCounter.RETRIED] += 1
-            group.count_delivery(offset)
+            group.count_delivery(offset, lease)
             salt = op.lease << 32 ^ offset
             return _fail(group, offset, op.reason or TOO_MANY_FAILURES, op.error, op.delay_ms, salt, now)
         case SettleKind.PARK:
-            group.count_delivery(offset)
+            group.count_delivery(offset, lease)
             group.park(offset, op.reason, op.error, now)
     return Status.OK
 
@@ -239,7 +243,7 @@ def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> co
         group.leases.settle(op.lease, lease, taken, RESERVED)
         reserved = array("Q", [offset for at, offset in enumerate(lease.offsets) if taken >> at & 1])
         lease_id, group.next_lease = group.next_lease, LeaseId(group.next_lease + 1)
-        group.leases.add(lease_id, Lease(lease.worker, lease.secret, 0, reserved, op.producer_id))
+        group.leases.add(lease_id, lease.part(0, reserved, op.producer_id))
     return commands.Settled(tuple(statuses))
 
 
@@ -257,7 +261,7 @@ def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, com
                 group.close(offset, QueueCounter.ACKED, now)
             else:
                 group.counters[QueueCounter.RELEASED] += 1
-                group.count_delivery(offset)
+                group.count_delivery(offset, lease)
                 _come_back(group, offset, "", now)
     if commit and leases:
         group.breaker.succeeded()
@@ -303,7 +307,7 @@ def expire(group: QueueGroup, now: Now, most: int) -> int:
         for offset in lease.open_offsets():
             count += 1
             group.unlease(offset)
-            group.count_delivery(offset)
+            group.count_delivery(offset, lease)
             group.counters[QueueCounter.LEASE_EXPIRED] += 1
             if group.settings.expiry_is_failure:
                 _fail(group, offset, LEASE_EXPIRED, f"the lease of worker {lease.worker!r} ran out", 0, 0, now)
@@ -334,7 +338,7 @@ def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed
         if len(lease.offsets) == 1:
             leases.extend(lease_id, lease, deadline)
             continue
-        own = Lease(lease.worker, lease.secret, deadline, array("Q", [offset]))
+        own = lease.part(deadline, array("Q", [offset]))
         own.origin = lease_id
         leases.settle(lease_id, lease, mask, None)
         leases.add(group.next_lease, own)

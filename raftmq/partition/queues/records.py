@@ -76,6 +76,8 @@ class Records:
         self.priorities = Column("B")
         self.deliveries = Column("I")
         """That have ended without an acknowledgement."""
+        self.first_delivered = Column("Q")
+        """Wall milliseconds at which the first of those began; 0: unknown. Until it ends, its lease knows that."""
         self.failures = Column("I")
         self.redrives = Column("B")
         self.changed: set[int] = set()
@@ -89,6 +91,7 @@ class Records:
             "handouts": self.deliveries,
             "failures": self.failures,
             "redrives": self.redrives,
+            "first_delivered": self.first_delivered,
         }
         """By their fields in ``QueueRecordsRow``."""
 

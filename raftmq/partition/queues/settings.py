@@ -8,8 +8,8 @@ from raftmq.frozen import frozen
 from raftmq.internal.v1 import queues_pb2
 from raftmq.protobuf import from_message, to_fields
 
-RULES = 6
-"""Cluster version that brought the newest of the rules by which partitions decide; see `QueueSettings.rules`."""
+RULES, TIMED_RULES = 6, 12
+"""Cluster versions that brought other rules by which partitions decide; see `QueueSettings.rules`."""
 
 
 class Ordering(IntEnum):
@@ -81,7 +81,8 @@ class QueueSettings:
     """So many partitions, 1 and more, share `drain_per_s` evenly. Grows with the topic, within a version."""
     rules: int = 0
     """0: as before cluster version 6. RULES: one entry applies at most ``DUE_MAX`` changes by time alone, and a waiting
-    record counts as scheduled only until its time has come. Grows within a version."""
+    record counts as scheduled only until its time has come. TIMED_RULES: also, the time of each record's first delivery
+    is kept. Grows within a version."""
     parks_expired: bool = False
     """Records that expire are parked instead of closed."""
     parks_overflowed: bool = False
@@ -127,7 +128,7 @@ class QueueSettings:
         """Raises ValueError where a number means nothing."""
         if message.lease_ms == 0 or message.version == 0 or message.backoff_jitter_percent > 100:
             raise ValueError("settings of a queue group that mean nothing")
-        if message.rules not in (0, RULES):
+        if message.rules not in (0, RULES, TIMED_RULES):
             raise ValueError(f"rules of cluster version {message.rules}")
         is_failure, parts = not message.expiry_is_no_failure, message.drain_parts or 1
         return from_message(cls, message, expiry_is_failure=is_failure, drain_parts=parts)

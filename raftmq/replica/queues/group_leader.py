@@ -251,7 +251,8 @@ class QueueGroupLeader:
                 continue
             attempt, failures = again.get(offset, (1, 0))
             record = batch.records[offset - base]
-            deliveries.append(Delivery(lease, offset, record, attempt, failures, batch.wall_ms))
+            first_ms = granted.wall_ms if attempt == 1 else granted.first_ms.get(offset, 0)
+            deliveries.append(Delivery(lease, offset, record, attempt, failures, batch.wall_ms, first_ms))
             # Not the mean size of its batch: several large ones would exceed what a client takes.
             max_bytes -= record.ByteSize()
             if max_bytes <= 0:

@@ -49,6 +49,8 @@ class Delivery(NamedTuple):
     failures: int
     wall_ms: int
     """When it was appended."""
+    first_ms: int = 0
+    """When it was first delivered; 0: unknown."""
 
 
 @frozen

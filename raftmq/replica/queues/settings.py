@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import Any, NamedTuple
 
-from raftmq.metadata.features import DRAIN_SHARED, QUEUE_RULES, SWEEPS
+from raftmq.metadata.features import DRAIN_SHARED, FIRST_DELIVERIES, QUEUE_RULES, SWEEPS
 from raftmq.metadata.queue_groups import QueueGroupRecord
-from raftmq.partition.queues.settings import RULES, AtEnd, Ordering, QueueRetention, QueueSettings
+from raftmq.partition.queues.settings import RULES, TIMED_RULES, AtEnd, Ordering, QueueRetention, QueueSettings
 from raftmq.settings import QUEUE_GROUP_SETTINGS
 
 
@@ -29,11 +29,18 @@ class SettingsContext(NamedTuple):
         """All nodes support sweeps, and releases that count as no delivery."""
         return self.cluster_version >= SWEEPS
 
+    @property
+    def rules(self) -> int:
+        """The newest that all nodes support: see ``QueueSettings.rules``."""
+        if self.cluster_version >= FIRST_DELIVERIES:
+            return TIMED_RULES
+        return RULES if self.cluster_version >= QUEUE_RULES else 0
+
 
 def age_of(group: QueueGroupRecord, context: SettingsContext) -> tuple[int, int, int]:
     """Of the settings that ``settings_of`` returns; cheaper."""
     drain_parts = context.partitions if context.is_exact and group.settings.drain_per_s else 1
-    return group.version, drain_parts, RULES if context.cluster_version >= QUEUE_RULES else 0
+    return group.version, drain_parts, context.rules
 
 
 def settings_of(group: QueueGroupRecord, context: SettingsContext) -> QueueSettings:
