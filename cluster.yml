@@ -14,6 +14,7 @@ nodes:
     http_port: 9601            # /metrics for Prometheus, /healthz and /readyz
     kafka_port: 9701           # clients that speak Kafka's protocol; without it: none
     amqp_port: 9801            # RabbitMQ's clients (AMQP 0-9-1); without it: none
+    sqs_port: 9901             # clients of Amazon SQS (HTTP); without it: none
     data: data/n1              # this node's directory, relative to this file
     rack: a                    # replicas of a partition are put into different racks, if there are enough
     # bind: 0.0.0.0            # listen here instead of on `host` (needs `insecure: true`, see below)
@@ -29,6 +30,7 @@ nodes:
     http_port: 9602
     kafka_port: 9702
     amqp_port: 9802
+    sqs_port: 9902
     data: data/n2
     rack: b
 
@@ -39,6 +41,7 @@ nodes:
     http_port: 9603
     kafka_port: 9703
     amqp_port: 9803
+    sqs_port: 9903
     data: data/n3
     rack: c
 

@@ -66,6 +66,7 @@ from raftmq.version import __version__
 
 if TYPE_CHECKING:
     from raftmq.amqp.port import AmqpPort
+    from raftmq.sqs.port import SqsPort
 
 _log = structlog.get_logger(__name__)
 
@@ -98,7 +99,7 @@ class Node:
         self._closers = AsyncExitStack()
         self._security: Security = PLAIN_TEXT
         self._plain_text = PlainTextClients()
-        self._ports: list[KafkaPort | AmqpPort] = []
+        self._ports: list[KafkaPort | AmqpPort | SqsPort] = []
         """For clients of other protocols."""
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
@@ -159,12 +160,14 @@ class Node:
         # At a port that accepts TLS and plain text each connection takes three descriptors.
         room = descriptors.for_clients(descriptors.limit(), len(config.peers)) // (3 if security.accepts_both else 1)
         port = config.entry.kafka_port
-        for_kafka, for_amqp = (0 if other is None else room // 4 for other in (port, config.entry.amqp_port))
+        others = (port, config.entry.amqp_port, config.entry.sqs_port)
+        share = room // (4 if None in others else 6)  # gRPC's clients keep at least half
+        for_kafka, for_amqp, for_sqs = (0 if other is None else share for other in others)
         server = ClientServer(
             str(config.client_bind),
             assembly.calls,
             max_message_bytes=config.cluster.limits.max_message_bytes,
-            max_connections=room - for_kafka - for_amqp,
+            max_connections=room - for_kafka - for_amqp - for_sqs,
             counts=self._counts,
             budget=assembly.host.budget,
             reflection=config.cluster.reflection,
@@ -188,6 +191,8 @@ class Node:
             await self._open(kafka)
         if any(node.amqp_port for node in config.cluster.nodes):
             await self._serve_amqp(assembly, for_amqp)
+        if any(node.sqs_port for node in config.cluster.nodes):
+            await self._serve_sqs(assembly, for_sqs)
         return server
 
     async def _serve_amqp(self, assembly: NodeCore, connections_max: int) -> None:
@@ -207,7 +212,22 @@ class Node:
             listen_at = config.entry.bind_host, port
             await self._open(AmqpPort(host, listen_at, connections_max, self._security, self._plain_text))
 
-    async def _open(self, port: KafkaPort | AmqpPort) -> None:
+    async def _serve_sqs(self, assembly: NodeCore, connections_max: int) -> None:
+        """Also a node without the port carries out the move tasks of the queues that it leads."""
+        from raftmq.sqs.moves import Mover
+        from raftmq.sqs.parts import Parts
+        from raftmq.sqs.port import SqsPort
+
+        config = self._config
+        parts = self._observed.sqs = Parts(config.cluster, assembly.view, assembly.calls, self._counts)
+        moving = asyncio.create_task(Mover(parts).run(), name="sqs-moves")
+        moving.add_done_callback(self._upkeep_ended)
+        self._closers.callback(moving.cancel)
+        if (port := config.entry.sqs_port) is not None:
+            listen_at = config.entry.bind_host, port
+            await self._open(SqsPort(parts, listen_at, connections_max, self._security, self._plain_text))
+
+    async def _open(self, port: KafkaPort | AmqpPort | SqsPort) -> None:
         self._ports.append(port)
         await port.start()
         self._closers.push_async_callback(port.close, CLIENT_GRACE_S)

@@ -163,6 +163,10 @@ class TopicSettings(_WithDepth):
         0, MILLISECONDS, high=AGE_MAX_MS, since=11,
         help="The topic is deleted, with its records, once nobody has read it for so long; 0: never.",
     )  # fmt: skip
+    sqs_settings: str = setting(
+        "", TEXT, high=65_536, since=12,
+        help="What [SQS's clients](sqs.md) have given a queue, and raftmq has no setting for.",
+    )  # fmt: skip
 
     @property
     def compacts(self) -> bool:

@@ -56,7 +56,7 @@ class VirtualHost:
         while True:
             await cluster.change()
             self._follow()
-            self.parts.leaders_changed()
+            self.parts.leaders.look()
 
     async def _get_ready(self) -> None:
         await self.telling.told()

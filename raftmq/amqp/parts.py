@@ -13,10 +13,11 @@ from raftmq.access.callers import NODE
 from raftmq.broker.authorizer import full_name
 from raftmq.broker.deadlines import CallContext
 from raftmq.broker.dispatcher import CallDispatcher
+from raftmq.broker.leader_watch import LeaderWatch
 from raftmq.broker.view import MetadataView
 from raftmq.config import ClusterConfig
-from raftmq.errors import MemoryPressure, Outcome, Unavailable
-from raftmq.ids import GroupId, NodeId, Term
+from raftmq.errors import MemoryPressure
+from raftmq.ids import GroupId, NodeId
 from raftmq.ports import Forward
 from raftmq.rpc.interceptor import CallCounts
 
@@ -26,8 +27,6 @@ T = TypeVar("T")
 CALL_MS = 15_000
 PAUSE_S, PAUSE_MAX_S = 0.1, 1.0
 """Before what has failed, and may pass, is tried again: the first time, and at most."""
-FORMER_LEADER_S = 0.5
-"""How long a leader that was replaced may still take to answer."""
 NOTED_S = 60.0
 """So long the same is not logged again."""
 NOTED_MAX = 1_000
@@ -55,6 +54,7 @@ class Parts:
         self.cluster = view.cluster
         self.calls = calls
         self.call_counts = counts
+        self.leaders = LeaderWatch(view.host)
         self.forward = forward
         self.is_connected = is_connected
         self.messages = dict.fromkeys(EVENTS, 0)
@@ -65,7 +65,6 @@ class Parts:
         self.trouble = ""
         """What has last kept messages from their queue."""
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._waiting: dict[asyncio.Timeout, tuple[GroupId, tuple[NodeId, Term] | None]] = {}
         self._noted: dict[tuple[str, ...], float] = {}
 
     # -- calls -------------------------------------------------------------------------------------------------------
@@ -78,26 +77,7 @@ class Parts:
         """
         context = CallContext.starting(within_ms, NODE)
         answer = self.calls.call_for_client(self.call_counts, full_name(method), request, context, None)
-        if group is None:
-            return await answer
-        try:
-            async with asyncio.timeout(None) as waiting:
-                self._waiting[waiting] = group, self.view.host.leader_of(group)
-                try:
-                    return await answer
-                finally:
-                    self._waiting.pop(waiting, None)
-        except TimeoutError:
-            raise Unavailable("the leader was replaced before it answered", outcome=Outcome.UNKNOWN) from None
-
-    def leaders_changed(self) -> None:
-        for waiting, (group, asked) in list(self._waiting.items()):
-            leader = self.view.host.leader_of(group)
-            if asked is None:
-                self._waiting[waiting] = group, leader
-            elif leader is not None and leader[0] != asked[0]:
-                del self._waiting[waiting]
-                waiting.reschedule(asyncio.get_running_loop().time() + FORMER_LEADER_S)
+        return await (answer if group is None else self.leaders.unless_replaced(group, answer))
 
     # -- tasks -------------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from raftmq.broker.queues.groups import settings_of
 from raftmq.broker.view import MetadataView
 from raftmq.errors import InvalidArgument
 from raftmq.ids import CONTROLLER_GROUP, Offset
-from raftmq.metadata.features import AMQP
+from raftmq.metadata.features import AMQP, SQS
 from raftmq.metadata.quota import ClientQuotaSet, delete_quota, set_quota
 from raftmq.metadata.topics import AlterTopic, CreateTopic
 from raftmq.rpc.interceptor import told
@@ -38,10 +38,12 @@ class AdminService:
     def entries(self) -> dict[str, MethodHandler]:
         create = by_controller(self.create_topic, _timeout_ms, name="topic")
         alter = by_controller(self.alter_topic, _alter_limit_ms, name="topic")
+        create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _is_recent(new))
+        alter = self._view.understood(alter, AMQP, _is_recent)
         return {
-            "Admin.CreateTopic": self._view.understood(create, AMQP, lambda new: new.queue_groups or _is_recent(new)),
+            "Admin.CreateTopic": self._view.understood(create, SQS, lambda request: request.sqs_settings),
             "Admin.CreateTopics": MethodHandler(self.create_topics, reads=False),
-            "Admin.AlterTopic": self._view.understood(alter, AMQP, _is_recent),
+            "Admin.AlterTopic": self._view.understood(alter, SQS, lambda request: request.sqs_settings),
             "Admin.DeleteTopic": by_controller(self.delete_topic, name="topic"),
             "Admin.ListTopics": MethodHandler(self.list_topics, reads=True),
             "Admin.DescribeTopic": MethodHandler(self.describe_topic, reads=True, target=self._touch_target),
@@ -60,11 +62,12 @@ class AdminService:
         groups = _queue_groups(request)
         topic = await self._view.cluster.create_topic(
             CreateTopic(
-                request.name, request.partitions, request.replication_factor, TopicSettings(**settings), groups
+                request.name, request.partitions, request.replication_factor, TopicSettings(**settings), groups,
+                request.leader_node_id,
             ),
             context.within(_timeout_ms(request)),
             validate_only=request.validate_only,
-        )
+        )  # fmt: skip
         return admin_pb2.CreateTopicResponse(
             header=self._view.controller_header(),
             topic=self._view.topic_info(topic),

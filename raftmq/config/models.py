@@ -82,6 +82,7 @@ class NodeEntry(Model):
     http_port: Port
     kafka_port: Port | None = None
     amqp_port: Port | None = None
+    sqs_port: Port | None = None
     data: Annotated[Path, Field(strict=False), PlainSerializer(str)]
     """The data directory, which no other node may use. In the file the path is relative to the file; after loading it
     is absolute."""

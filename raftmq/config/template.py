@@ -19,6 +19,7 @@ PEER_PORTS_FROM = 100
 HTTP_PORTS_FROM = 200
 KAFKA_PORTS_FROM = 300
 AMQP_PORTS_FROM = 400
+SQS_PORTS_FROM = 500
 """A node's other ports are this much higher than its client port. The distance exceeds the number of nodes
 that a machine can have."""
 
@@ -83,10 +84,13 @@ def _nodes(layout: Layout) -> Iterator[list[str]]:
         ]
         kafka, rack = f"kafka_port: {port + KAFKA_PORTS_FROM}", f"rack: {'abc'[(number - 1) % 3]}"
         amqp = f"amqp_port: {port + AMQP_PORTS_FROM}"
+        sqs = f"sqs_port: {port + SQS_PORTS_FROM}"
         if layout.is_local:
             keys.insert(-1, (kafka, "clients that speak Kafka's protocol; without it: none"))
             if port + AMQP_PORTS_FROM <= 65535:
                 keys.insert(-1, (amqp, "RabbitMQ's clients (AMQP 0-9-1); without it: none"))
+            if port + SQS_PORTS_FROM <= 65535:
+                keys.insert(-1, (sqs, "clients of Amazon SQS (HTTP); without it: none"))
             keys.append((rack, "replicas of a partition are put into different racks, if there are enough"))
         lines = [f"{'    ' if i else '  - '}{key}" for i, (key, _) in enumerate(keys)]
         if number == 1:
@@ -95,6 +99,7 @@ def _nodes(layout: Layout) -> Iterator[list[str]]:
                 lines.append(_commented(f"    # {rack}", "replicas go into different racks"))
                 lines.append(_commented(f"    # {kafka}", "clients that speak Kafka's protocol"))
                 lines.append(_commented(f"    # {amqp}", "RabbitMQ's clients (AMQP 0-9-1)"))
+                lines.append(_commented(f"    # {sqs}", "clients of Amazon SQS (HTTP)"))
             lines += _MORE_OF_A_NODE
         yield lines
 

@@ -163,7 +163,7 @@ class AdminHandlers:
     async def alter_configs(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
         """All settings at once: those that are not named get their defaults, as in Kafka."""
         defaults = {setting.name: setting.default for setting in TOPIC_SETTINGS if setting.alterable}
-        del defaults["amqp_settings"]  # Kafka's tools are not told of it, and cannot name it
+        del defaults["amqp_settings"], defaults["sqs_settings"]  # Kafka's tools are not told of these
         return await _alter(request, session, lambda config: config.value, defaults)
 
     async def incremental_alter_configs(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:

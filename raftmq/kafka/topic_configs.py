@@ -88,7 +88,7 @@ _TYPES = {CLEANUP: _TYPE_LIST, DIRTY_RATIO: _TYPE_DOUBLE}
 _OWN = {
     setting.name: setting
     for setting in TOPIC_SETTINGS
-    if setting.name not in NAMES.values() and setting.name not in ("kafka_settings", "amqp_settings")
+    if setting.name not in NAMES.values() and setting.name not in ("kafka_settings", "amqp_settings", "sqs_settings")
 }
 
 

@@ -63,6 +63,21 @@ def place(
     return _prefer_leaders(chosen, already)
 
 
+def led_by(node: int, nodes: Sequence[Candidate], placed: Sequence[Assignment]) -> list[Assignment]:
+    """Return `placed` with `node` as the preferred leader of each partition, unless it is no live one of `nodes`. Where
+    it has no replica, it takes the place of one in its own rack, or else of the last: so no rack is given up."""
+    wanted = next((one for one in nodes if one.id.node == node and not one.fenced), None)
+    if wanted is None:
+        return list(placed)
+    neighbours = {one.id for one in nodes if one.rack and one.rack == wanted.rack}
+
+    def led(replicas: Assignment) -> Assignment:
+        leaving = max(reversed(replicas), key=lambda replica: (replica == wanted.id, replica in neighbours))
+        return (wanted.id, *(replica for replica in replicas if replica != leaving))
+
+    return [led(replicas) for replicas in placed]
+
+
 def substitute(
     nodes: Sequence[Candidate], kept: Collection[NodeId], already: Mapping[NodeId, Load]
 ) -> ReplicaId | None:

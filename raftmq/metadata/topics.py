@@ -21,7 +21,7 @@ from raftmq.ids import GroupId, PartitionId, ReplicaId
 from raftmq.metadata.checks import check_name, check_range
 from raftmq.metadata.events import Event, PartitionAssigned, PartitionsAdded, TopicAltered, TopicCreated, TopicDeleted
 from raftmq.metadata.image import MetadataImage, TopicRecord
-from raftmq.metadata.placement import Candidate, place
+from raftmq.metadata.placement import Candidate, led_by, place
 from raftmq.metadata.queue_groups import first_groups
 from raftmq.raft.membership import majority
 from raftmq.records.state import TopicKind
@@ -68,6 +68,8 @@ class CreateTopic:
     settings: TopicSettings = TopicSettings()
     queue_groups: tuple[tuple[str, QueueSettings], ...] = ()
     """Created with the topic: name and settings of each."""
+    leader: int = 0
+    """The node that is to lead all partitions, if it may get replicas. 0: leaders are spread."""
 
 
 @frozen
@@ -112,7 +114,8 @@ def create_topic(image: MetadataImage, request: CreateTopic, policy: TopicPolicy
             field="name",
         )
     _check_total(image, partitions, policy)
-    placed = place(_candidates(image), partitions, replicas, image.loads)
+    candidates = _candidates(image)
+    placed = led_by(request.leader, candidates, place(candidates, partitions, replicas, image.loads))
     created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
     if not request.queue_groups:
         return [created]

@@ -33,6 +33,11 @@ ADVICE = {
         "gone, and its consumers were told. A durable queue is safe from that"
     ),
     "the amqp port failed with a bug": "one connection or queue is affected, and the node goes on. Report the trace",
+    "the sqs port failed with a bug": "one request or move task is affected, and the node goes on. Report the trace",
+    "sqs move task failed": (
+        "the messages that were not moved are still in the dead-letter queue. Mend what the reason names, and start "
+        "another task"
+    ),
     # -- transactions
     "transaction aborted": (
         "its program did not end it within the time limit that it had set: it has died, hangs, or needs a higher "

@@ -27,6 +27,7 @@ from raftmq.version import __version__
 
 if TYPE_CHECKING:
     from raftmq.amqp.host import VirtualHost
+    from raftmq.sqs.parts import Parts as SqsParts
 
 
 def collect(observed: NodeParts) -> Readings:
@@ -52,6 +53,8 @@ def collect(observed: NodeParts) -> Readings:
         readings.put(metrics.TRANSACTION_OLDEST, max(open_ms, default=0) / 1000)
     if observed.amqp is not None:
         _amqp(readings, observed.amqp)
+    if observed.sqs is not None:
+        _sqs(readings, observed.sqs)
     if observed.transport is not None:
         _links(readings, observed.transport)
     if observed.peers is not None:
@@ -89,6 +92,15 @@ def _amqp(readings: Readings, host: VirtualHost) -> None:
     readings.put(metrics.AMQP_TEMPORARY_QUEUE_BYTES, host.parts.bytes_in_memory)
     for event, messages in host.parts.messages.items():
         readings.put(metrics.AMQP_MESSAGES, messages, event)
+
+
+def _sqs(readings: Readings, parts: SqsParts) -> None:
+    readings.put(metrics.SQS_CONNECTIONS, parts.connections)
+    readings.put(metrics.SQS_POLLS, len(parts.polls))
+    for (operation, outcome), requests in parts.requests.items():
+        readings.put(metrics.SQS_REQUESTS, requests, operation, outcome)
+    for event, messages in parts.messages.items():
+        readings.put(metrics.SQS_MESSAGES, messages, event)
 
 
 def _driver(readings: Readings, driver: Driver, busy_s: float) -> None:

@@ -78,6 +78,14 @@ AMQP_TEMPORARY_QUEUE_BYTES = _gauge("amqp_temporary_queue_bytes", "What their me
 AMQP_MESSAGES = _counter(
     "amqp_messages_total", "Messages of RabbitMQ's clients at this node, by what happened to them.", "event"
 )
+SQS_CONNECTIONS = _gauge("sqs_connections", "Connections at the port for SQS's clients.")
+SQS_POLLS = _gauge("sqs_polls", "Their calls of ReceiveMessage that are under way.")
+SQS_REQUESTS = _counter(
+    "sqs_requests_total", "Their requests, by operation and by the error that was answered.", "operation", "outcome"
+)
+SQS_MESSAGES = _counter(
+    "sqs_messages_total", "Messages of SQS's clients at this node, by what happened to them.", "event"
+)
 FETCHED_BATCHES = _counter("fetched_batches_total", "Batches given to consumers.", "topic")
 FETCHED_RECORDS = _counter("fetched_records_total", "Records given to consumers, in whole batches.", "topic")
 FETCHED_BYTES = _counter("fetched_bytes_total", "Payload bytes given to consumers.", "topic")

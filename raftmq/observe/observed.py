@@ -23,6 +23,7 @@ from raftmq.tls.node import PLAIN_TEXT, Security
 
 if TYPE_CHECKING:
     from raftmq.amqp.host import VirtualHost
+    from raftmq.sqs.parts import Parts as SqsParts
 
 
 @dataclass(slots=True)
@@ -43,6 +44,7 @@ class NodeParts:
     transport: GrpcTransport | None = None
     peers: PeerServer | None = None
     amqp: VirtualHost | None = None
+    sqs: SqsParts | None = None
     is_serving: bool = False
     is_stopping: bool = False
     failure: str = ""

@@ -28,7 +28,7 @@ HOST = "127.0.0.1"
 PORTS = range(20_000, 32_000)
 """Lower than the ports that operating systems assign to outgoing connections: the port of a killed node must still be
 free when the node restarts."""
-PORTS_PER_NODE = 5
+PORTS_PER_NODE = 6
 _POLL_SECONDS = 0.05
 _CALL_TIMEOUT_MS = 2_000
 
@@ -103,6 +103,7 @@ def entry(
     rack: str | None = None,
     kafka_port: int | None = None,
     amqp_port: int | None = None,
+    sqs_port: int | None = None,
     advertised_client_port: int | None = None,
     peer_overrides: Mapping[int, Address] | None = None,
 ) -> NodeEntry:
@@ -116,6 +117,7 @@ def entry(
         http_port=http,
         kafka_port=kafka_port,
         amqp_port=amqp_port,
+        sqs_port=sqs_port,
         data=directory.resolve() / f"n{number}",
         rack=rack or f"rack-{number}",
         advertised_client_port=advertised_client_port,
@@ -138,7 +140,7 @@ def configuration(
     nodes = tuple(
         entry(
             number, directory, (ports.pop(), ports.pop(), ports.pop()), kafka_port=ports.pop(), amqp_port=ports.pop(),
-            peer_overrides=None if peer_overrides is None else peer_overrides(number),
+            sqs_port=ports.pop(), peer_overrides=None if peer_overrides is None else peer_overrides(number),
         )
         for number in range(1, count + 1)
     )  # fmt: skip

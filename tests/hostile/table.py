@@ -185,6 +185,7 @@ def topics() -> Iterator[Row]:
         yield create(what, field, depth=depth)
     yield create("unused backwards", "unused", unused=Duration(seconds=-1))
     yield create("a novel for RabbitMQ", "amqp_settings", amqp_settings="x" * 8_193)
+    yield create("a novel for SQS", "sqs_settings", sqs_settings="x" * 65_537)
     yield create("a nameless group", "queue_groups[0].name", queue_groups=[{}])
     yield create("a group twice", "queue_groups[1].name", queue_groups=[{"name": "g"}] * 2)
     yield create("too many groups", "queue_groups", queue_groups=[{"name": f"g{n}"} for n in range(101)])

@@ -307,6 +307,7 @@ async def test_a_node_that_waits_for_the_others_says_for_whom(tmp_path: Path, cl
             "http_port": http,
             "kafka_port": None,
             "amqp_port": None,
+            "sqs_port": None,
             "data": tmp_path / "fresh" / "n1",
         }
     )

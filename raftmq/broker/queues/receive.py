@@ -257,9 +257,9 @@ class ReceiveMethod:
                 *(self._calls.call(METHOD, part, at_once) for part in parts), return_exceptions=True
             )
         except asyncio.CancelledError:
-            _release_unused(self._calls, request, response)
+            release_unused(self._calls, request, response)
             for part in parts:
-                _release_unused(self._calls, part, None)
+                release_unused(self._calls, part, None)
             raise
         for answer in answers:
             if isinstance(answer, RaftmqError):
@@ -268,7 +268,7 @@ class ReceiveMethod:
                 raise answer
             response.ready += answer.ready
             if response.ByteSize() + answer.ByteSize() > BYTES_MAX:  # each has a first message, however large
-                _release_unused(self._calls, request, answer)
+                release_unused(self._calls, request, answer)
             elif answer.messages:
                 response.messages.extend(answer.messages)
                 response.lease.FromMilliseconds(min(response.lease.ToMilliseconds(), answer.lease.ToMilliseconds()))
@@ -290,7 +290,7 @@ class ReceiveMethod:
         try:
             answer: queue_pb2.ReceiveResponse = await calls.call(METHOD, asked, context)
         except asyncio.CancelledError:
-            _release_unused(calls, asked, None)
+            release_unused(calls, asked, None)
             raise
         return answer
 
@@ -308,7 +308,7 @@ class ReceiveMethod:
             responses = answered(answers)
             found = [answer for answer in responses if answer.messages]
             for surplus in found[1:]:
-                _release_unused(calls, request, surplus)
+                release_unused(calls, request, surplus)
             return (found or responses or complete(answers))[0]
 
         try:
@@ -317,7 +317,7 @@ class ReceiveMethod:
             return response
         finally:
             for cancelled in unanswered.values():
-                _release_unused(calls, cancelled, None)
+                release_unused(calls, cancelled, None)
 
     def _request_for(self, request: queue_pb2.ReceiveRequest, partition: int, wait_ms: int) -> queue_pb2.ReceiveRequest:
         asked = queue_pb2.ReceiveRequest()
@@ -348,7 +348,7 @@ def in_background(work: Callable[[], Awaitable[object]]) -> None:
     task.add_done_callback(_background.discard)
 
 
-def _release_unused(
+def release_unused(
     calls: CallDispatcher, request: queue_pb2.ReceiveRequest, answer: queue_pb2.ReceiveResponse | None
 ) -> None:
     """Release messages that the client does not get, so that they are not leased for nothing. `answer` None: `request`

@@ -1212,6 +1212,7 @@ class TopicCreated(_message.Message):
     MIN_DIRTY_PERCENT_FIELD_NUMBER: _builtins.int
     AMQP_SETTINGS_FIELD_NUMBER: _builtins.int
     UNUSED_MS_FIELD_NUMBER: _builtins.int
+    SQS_SETTINGS_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
     KIND_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
@@ -1235,6 +1236,7 @@ class TopicCreated(_message.Message):
     min_dirty_percent: _builtins.int
     amqp_settings: _builtins.str
     unused_ms: _builtins.int
+    sqs_settings: _builtins.str
     kind: _builtins.int
     """Numbers of raftmq.records.topic_kinds.TopicKind."""
     @_builtins.property
@@ -1264,12 +1266,13 @@ class TopicCreated(_message.Message):
         min_dirty_percent: _builtins.int | None = ...,
         amqp_settings: _builtins.str | None = ...,
         unused_ms: _builtins.int | None = ...,
+        sqs_settings: _builtins.str | None = ...,
         depth: Global___DepthLimit | None = ...,
         kind: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "sqs_settings", b"sqs_settings", "unused_ms", b"unused_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "kind", b"kind", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "kind", b"kind", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "sqs_settings", b"sqs_settings", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
     _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
@@ -1285,6 +1288,8 @@ class TopicCreated(_message.Message):
     _WhichOneofArgType__min_compaction_lag_ms: _TypeAlias = _typing.Literal["_min_compaction_lag_ms", b"_min_compaction_lag_ms"]  # noqa: Y015
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
+    _WhichOneofReturnType__sqs_settings: _TypeAlias = _typing.Literal["sqs_settings"]  # noqa: Y015
+    _WhichOneofArgType__sqs_settings: _TypeAlias = _typing.Literal["_sqs_settings", b"_sqs_settings"]  # noqa: Y015
     _WhichOneofReturnType__unused_ms: _TypeAlias = _typing.Literal["unused_ms"]  # noqa: Y015
     _WhichOneofArgType__unused_ms: _TypeAlias = _typing.Literal["_unused_ms", b"_unused_ms"]  # noqa: Y015
     @_typing.overload
@@ -1301,6 +1306,8 @@ class TopicCreated(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_compaction_lag_ms) -> _WhichOneofReturnType__min_compaction_lag_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_dirty_percent) -> _WhichOneofReturnType__min_dirty_percent | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sqs_settings) -> _WhichOneofReturnType__sqs_settings | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unused_ms) -> _WhichOneofReturnType__unused_ms | None: ...
 
@@ -1327,6 +1334,7 @@ class TopicAltered(_message.Message):
     MIN_DIRTY_PERCENT_FIELD_NUMBER: _builtins.int
     AMQP_SETTINGS_FIELD_NUMBER: _builtins.int
     UNUSED_MS_FIELD_NUMBER: _builtins.int
+    SQS_SETTINGS_FIELD_NUMBER: _builtins.int
     DEPTH_FIELD_NUMBER: _builtins.int
     topic_id: _builtins.int
     min_in_sync_replicas: _builtins.int
@@ -1343,6 +1351,7 @@ class TopicAltered(_message.Message):
     min_dirty_percent: _builtins.int
     amqp_settings: _builtins.str
     unused_ms: _builtins.int
+    sqs_settings: _builtins.str
     @_builtins.property
     def depth(self) -> Global___DepthLimit: ...
     def __init__(
@@ -1363,11 +1372,12 @@ class TopicAltered(_message.Message):
         min_dirty_percent: _builtins.int | None = ...,
         amqp_settings: _builtins.str | None = ...,
         unused_ms: _builtins.int | None = ...,
+        sqs_settings: _builtins.str | None = ...,
         depth: Global___DepthLimit | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_compaction_lag_ms", b"max_compaction_lag_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "sqs_settings", b"sqs_settings", "unused_ms", b"unused_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings", "_cleanup_policy", b"_cleanup_policy", "_delete_retention_ms", b"_delete_retention_ms", "_kafka_settings", b"_kafka_settings", "_max_compaction_lag_ms", b"_max_compaction_lag_ms", "_min_compaction_lag_ms", b"_min_compaction_lag_ms", "_min_dirty_percent", b"_min_dirty_percent", "_sqs_settings", b"_sqs_settings", "_unused_ms", b"_unused_ms", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention_ms", b"delete_retention_ms", "depth", b"depth", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag_ms", b"max_compaction_lag_ms", "message_id_window_count", b"message_id_window_count", "message_id_window_ms", b"message_id_window_ms", "min_compaction_lag_ms", b"min_compaction_lag_ms", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "retention_bytes", b"retention_bytes", "retention_ms", b"retention_ms", "sqs_settings", b"sqs_settings", "topic_id", b"topic_id", "unused_ms", b"unused_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__amqp_settings: _TypeAlias = _typing.Literal["amqp_settings"]  # noqa: Y015
     _WhichOneofArgType__amqp_settings: _TypeAlias = _typing.Literal["_amqp_settings", b"_amqp_settings"]  # noqa: Y015
@@ -1383,6 +1393,8 @@ class TopicAltered(_message.Message):
     _WhichOneofArgType__min_compaction_lag_ms: _TypeAlias = _typing.Literal["_min_compaction_lag_ms", b"_min_compaction_lag_ms"]  # noqa: Y015
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
+    _WhichOneofReturnType__sqs_settings: _TypeAlias = _typing.Literal["sqs_settings"]  # noqa: Y015
+    _WhichOneofArgType__sqs_settings: _TypeAlias = _typing.Literal["_sqs_settings", b"_sqs_settings"]  # noqa: Y015
     _WhichOneofReturnType__unused_ms: _TypeAlias = _typing.Literal["unused_ms"]  # noqa: Y015
     _WhichOneofArgType__unused_ms: _TypeAlias = _typing.Literal["_unused_ms", b"_unused_ms"]  # noqa: Y015
     @_typing.overload
@@ -1399,6 +1411,8 @@ class TopicAltered(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_compaction_lag_ms) -> _WhichOneofReturnType__min_compaction_lag_ms | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__min_dirty_percent) -> _WhichOneofReturnType__min_dirty_percent | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sqs_settings) -> _WhichOneofReturnType__sqs_settings | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__unused_ms) -> _WhichOneofReturnType__unused_ms | None: ...
 
