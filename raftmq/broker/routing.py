@@ -17,13 +17,8 @@ A node that believes itself to be the leader without leading (it has just steppe
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Iterable
-from typing import cast
+from collections.abc import Awaitable, Callable
 
-from grpc import aio
-
-from raftmq import status
 from raftmq.access.callers import NODE, Caller
 from raftmq.errors import (
     NoLeader,
@@ -40,7 +35,7 @@ from raftmq.metadata.nodes import REMOVED_FIELD
 
 ForwardCall = Callable[[NodeId, str, bytes, int, Caller], Awaitable[bytes]]
 """(node, method, request, remaining milliseconds, caller) -> response, by the node's ``Peer.Forward``. Raises its
-RaftmqError; ConnectionError where surely nothing was sent; grpc.RpcError for the rest."""
+RaftmqError; ConnectionError where surely nothing was sent; for the rest a RaftmqError whose outcome is UNKNOWN."""
 
 
 def route(
@@ -95,25 +90,9 @@ class Forwarder:
     async def _ask(self, node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
         try:
             return await self._forward(node, method, request, remaining_ms, caller)
-        except RaftmqError:
-            raise
         except ConnectionError as error:
             raise Unavailable(f"node {node} cannot be reached: {error}") from None
-        except aio.AioRpcError as error:
-            raise error_of(error) from None
-        except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if task is None or task.cancelling():
-                raise
-            # gRPC says so too where its channel was closed, as happens when the node moves or is removed.
-            raise Unavailable(f"the link to node {node} was closed", outcome=Outcome.UNKNOWN) from None
 
     async def own(self, node: NodeId, method: str, request: bytes, remaining_ms: int) -> bytes:
         """As calling it, for what this node asks for itself and not for a client."""
         return await self._ask(node, method, request, remaining_ms, NODE)
-
-
-def error_of(error: aio.AioRpcError) -> RaftmqError:
-    """The raftmq error in a gRPC error."""
-    trailers = cast(Iterable[tuple[str, str | bytes]], error.trailing_metadata() or ())
-    return status.decode(error.code().name, error.details() or "", trailers)

@@ -192,10 +192,10 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
         original(server, address, identity, cluster_id, layer, forward, identify, *rest, **options)
 
     async def around_fetch(
-        server: PeerServer, request: peer_pb2.FetchSnapshotRequest, context: Any
+        server: PeerServer, request: peer_pb2.FetchSnapshotRequest, call: Any
     ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
         # The handler of snapshots does not know who fetches: only the call itself knows.
-        async with aclosing(layers[server].parts(request.from_node, fetch(server, request, context))) as parts:
+        async with aclosing(layers[server].parts(request.from_node, fetch(server, request, call))) as parts:
             async for part in parts:
                 yield part
 

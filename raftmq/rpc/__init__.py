@@ -3,6 +3,7 @@
 transport    the peers of this node: links that it dials, and calls
 peer_stream  one outgoing stream: bounded queue (outbox), redial, proof that a peer is gone (probe)
 server       the listener: streams that peers opened, forwarded calls, "who are you?"
-polling      gRPC's thread, which must not wait for the event loop
+polling      the thread of gRPC's library, which serves clients and must not wait for the event loop
+wire         gRPC as the event loop speaks it by itself
 codec        frames and messages as protobuf, and back; what is malformed is dropped and counted
 """

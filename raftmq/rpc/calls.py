@@ -3,108 +3,160 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from typing import TypeVar
 
-from grpc import ChannelConnectivity, aio
+from google.protobuf.message import DecodeError
 
-from raftmq.errors import Unavailable
+from raftmq import status
+from raftmq.errors import RaftmqError, Unavailable
 from raftmq.ids import NodeId
-from raftmq.internal.v1 import peer_pb2, peer_pb2_grpc
-from raftmq.ports import Channel, SnapshotPart
-from raftmq.rpc.options import channel_options
+from raftmq.internal.v1 import peer_pb2
+from raftmq.ports import SnapshotPart
 from raftmq.rpc.snapshot_codec import decode_part
+from raftmq.rpc.wire.asking import Asking, Dialled, ask, dial, dialled, hang_up
+from raftmq.rpc.wire.connection import Pings
 from raftmq.tls.node import PLAIN_TEXT, Security
 
+SEND, FORWARD, IDENTIFY, FETCH_SNAPSHOT = (
+    f"/raftmq.internal.v1.Peer/{name}" for name in ("Send", "Forward", "Identify", "FetchSnapshot")
+)
+
+PINGS = Pings(every_s=1.0, misses=2)
+"""A black hole is noticed within 3 s, and a peer whose event loop stands still for less than 2 s is not given up."""
+BULK_PINGS = Pings(every_s=3.0, misses=2)
+"""On a slow link a connection must not be ended for being busy."""
+CONNECT_TIMEOUT_S = 1.5
+REDIAL_S = 0.1
+"""After a dial that failed, calls make the next one no sooner, and wait for it no longer: while a node is away, they
+are to go elsewhere at once."""
 PART_TIMEOUT_S = 15.0
 """A source that is silent for so long is given up; the fetch goes on at the next order."""
 
+_Message = TypeVar("_Message")
+
 
 class ForwardChannel:
-    """The third connection to a peer, kept open: forwarded calls neither wait behind appends nor delay them."""
+    """The third connection to a peer, made for the first call and kept open: forwarded calls neither wait behind
+    appends nor delay them."""
 
     def __init__(self, address: str, node: NodeId, security: Security = PLAIN_TEXT) -> None:
         self._address = address
         self._node = node
         self._security = security
-        self._dial(security)
-
-    def _dial(self, security: Security) -> None:
-        self._made_with = security, security.version
-        self._channel = security.dial(self._address, self._node, channel_options())
-        self._stub = _stub(self._channel)
+        self._connection: Dialled | None = None
+        self._dialling: asyncio.Task[None] | None = None
+        self._dialled_at = 0.0
+        self._failure = ""
+        """Of the last dial."""
+        self._is_closed = False
 
     async def forward(self, request: peer_pb2.ForwardRequest, timeout_s: float) -> peer_pb2.ForwardResponse:
         """Send `request` and wait for its answer, at most `timeout_s` in all.
 
         Raises Unavailable (NOT_APPLIED) where no connection was had, so that the request never left. Once it has
-        left, raises grpc.aio.AioRpcError as it came: its trailers are the remote node's answer, and without them
-        the outcome is UNKNOWN.
+        left, raises what the other node has raised, and else an error whose outcome is UNKNOWN.
         """
         deadline = asyncio.get_running_loop().time() + timeout_s
+        connection = self._connection
         try:
+            if connection is None or not connection.takes_calls:
+                connection = await self._connect(deadline)
             async with asyncio.timeout_at(deadline):
-                await self._connect()
+                answer = await ask(connection, FORWARD, request.SerializeToString())
+        except ConnectionError as error:
+            raise Unavailable(f"no connection to {self._address}: {error}") from None
         except TimeoutError:
-            raise Unavailable(f"no connection to {self._address} within {timeout_s:.3f} s") from None
-        remaining_s = max(0.0, deadline - asyncio.get_running_loop().time())
-        return await self._stub.Forward(request, timeout=remaining_s)
+            late = f"node {self._node} has not answered within {timeout_s:.3f} s"
+            raise status.decode("DEADLINE_EXCEEDED", late, ()) from None
+        return _parsed(peer_pb2.ForwardResponse.FromString, answer)
+
+    def peer_is_up(self) -> None:
+        """Forget that it was away."""
+        self._failure = ""
 
     async def close(self) -> None:
-        await self._channel.close(grace=None)
+        self._is_closed = True
+        if self._dialling is not None:
+            self._dialling.cancel()
+            await asyncio.wait((self._dialling,))
+        if self._connection is not None:
+            await hang_up(self._connection)
 
-    async def _connect(self) -> None:
-        state = self._channel.get_state(try_to_connect=True)
-        if state is not ChannelConnectivity.READY:
-            security = await self._security.toward(self._address)
-            if self._made_with != (security, security.version):
-                # gRPC would connect again with the certificate that the channel was made with.
-                before = self._channel
-                self._dial(security)
-                await before.close(grace=None)
-            state = self._channel.get_state(try_to_connect=True)
-        while state is not ChannelConnectivity.READY:
-            if state in (ChannelConnectivity.TRANSIENT_FAILURE, ChannelConnectivity.SHUTDOWN):
-                raise Unavailable(f"no connection to {self._address}")
-            await self._channel.wait_for_state_change(state)
-            state = self._channel.get_state(try_to_connect=True)
+    async def _connect(self, deadline: float) -> Dialled:
+        """All calls that lack a connection share one dial. Raises ConnectionError."""
+        now = asyncio.get_running_loop().time()
+        is_due = not self._failure or now >= self._dialled_at + REDIAL_S
+        if is_due and not self._is_closed and (self._dialling is None or self._dialling.done()):
+            self._dialled_at = now
+            self._dialling = asyncio.create_task(self._dial(), name=f"calls to node {self._node}")
+        if self._dialling is not None:
+            until = min(deadline, self._dialled_at + REDIAL_S) if self._failure else deadline
+            await asyncio.wait((self._dialling,), timeout=max(0.0, until - now))
+        if self._connection is None or not self._connection.takes_calls:
+            raise ConnectionError(self._failure or "it does not answer")
+        return self._connection
+
+    async def _dial(self) -> None:
+        try:
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                self._connection = await dial(self._address, self._node, self._security, PINGS)
+            self._failure = ""
+        except OSError as error:
+            self._failure = why_not(error, CONNECT_TIMEOUT_S)
+
+
+def why_not(error: OSError | RaftmqError, timeout_s: float) -> str:
+    """A failed dial or call, in words."""
+    if isinstance(error, TimeoutError):
+        return f"no answer within {timeout_s:g} s"
+    return str(error) or "the other side has closed the connection"
+
+
+def _parsed(parse: Callable[[bytes], _Message], answer: bytes) -> _Message:
+    with suppress(DecodeError):
+        return parse(answer)
+    raise status.decode("INTERNAL", "the answer cannot be parsed", ())
 
 
 async def identify(
     address: str, request: peer_pb2.IdentifyRequest, timeout_s: float, security: Security = PLAIN_TEXT
 ) -> peer_pb2.IdentifyResponse:
     """Ask the node at `address` who it is. Raises Unavailable where it does not answer, or refuses to."""
-    security = await security.toward(address)
-    async with security.dial(address, None, channel_options()) as channel:
-        try:
-            return await _stub(channel).Identify(request, timeout=timeout_s)
-        except aio.AioRpcError as error:
-            raise Unavailable(f"{address} did not identify itself: {error.details()}") from None
+    try:
+        async with asyncio.timeout(timeout_s), dialled(address, None, security, BULK_PINGS) as connection:
+            answer = await ask(connection, IDENTIFY, request.SerializeToString())
+        return _parsed(peer_pb2.IdentifyResponse.FromString, answer)
+    except (OSError, RaftmqError) as error:
+        raise Unavailable(f"{address} did not identify itself: {why_not(error, timeout_s)}") from None
 
 
 async def fetch_snapshot(
     address: str, node: NodeId, request: peer_pb2.FetchSnapshotRequest, security: Security = PLAIN_TEXT
 ) -> AsyncGenerator[SnapshotPart, None]:
-    """The parts of a snapshot, over a connection of their own. Raises Unavailable where the stream breaks off or
-    nothing comes for PART_TIMEOUT_S, MalformedFrame where what comes is no part."""
-    security = await security.toward(address)
-    async with security.dial(address, node, channel_options(Channel.BULK)) as channel:
-        call = _stub(channel).FetchSnapshot(request)
-        parts = aiter(call)
+    """The parts of a snapshot, over a connection of their own; they come no faster than they are taken. Raises
+    Unavailable where the stream breaks off or nothing comes for PART_TIMEOUT_S, MalformedFrame where what comes is no
+    part."""
+    connection = None
+    try:
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            connection = await dial(address, node, security, BULK_PINGS)
+        call = Asking(connection, FETCH_SNAPSHOT)
+        call.send(request.SerializeToString())
+        call.end()
         while True:
-            try:
-                async with asyncio.timeout(PART_TIMEOUT_S):
-                    wire = await anext(parts)
-            except StopAsyncIteration:
+            async with asyncio.timeout(PART_TIMEOUT_S):
+                part = await call.answer()
+            if part is None:
                 return
-            except TimeoutError:
-                raise Unavailable(f"{address} sent nothing for {PART_TIMEOUT_S} s") from None
-            except aio.AioRpcError as error:
-                raise Unavailable(f"{address} did not send the snapshot: {error.details()}") from None
-            yield decode_part(wire)
-
-
-def _stub(channel: aio.Channel) -> peer_pb2_grpc.PeerAsyncStub:
-    return peer_pb2_grpc.PeerStub(channel)
+            yield decode_part(_parsed(peer_pb2.SnapshotPart.FromString, part))
+    except (OSError, RaftmqError) as error:
+        reason = why_not(error, CONNECT_TIMEOUT_S if connection is None else PART_TIMEOUT_S)
+        raise Unavailable(f"{address} did not send the snapshot: {reason}") from None
+    finally:
+        if connection is not None:
+            await hang_up(connection)
 
 
 async def accepts_connections(host: str, port: int) -> bool:

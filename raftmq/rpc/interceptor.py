@@ -1,7 +1,7 @@
-"""The one way in for requests and the one way out for errors, of every method of every listener.
+"""The one way in for requests and the one way out for errors, of every method of the port for clients.
 
 Who calls is asked before a request is received, and the request is measured before it is parsed. What a method raises
-becomes a status with raftmq's trailers, and is counted. Installed once per listener, around every method, those of
+becomes a status with raftmq's trailers, and is counted. Installed once, around every method, those of
 libraries too, so that no service can forget it; a method that does not exist gets an answer of the same kind.
 
 A text from inside never reaches a client: an exception that is no ``RaftmqError`` is logged under an id, and the client
@@ -87,9 +87,8 @@ class CallCounts:
 class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # cannot be subscripted when it runs
     """See the module docstring.
 
-    `place`: what to add where a method is not found, as some clients take one port for another. `admit`: raises the
-    RaftmqError by which the caller of a method is refused whatever the request is, and is asked before there is one. It
-    says whether a stream of this caller may be silent for as long as it likes.
+    `admit`: raises the RaftmqError by which the caller of a method is refused whatever the request is, and is asked
+    before there is one. It says whether a stream of this caller may be silent for as long as it likes.
     `budget`: see ``Arrivals``.
     """
 
@@ -97,13 +96,11 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         self,
         counts: CallCounts,
         limits: CallLimits,
-        place: str = "",
         admit: Callable[[str, Context], Awaitable[bool]] | None = None,
         budget: Budget | None = None,
     ) -> None:
         self._admit = admit
         self._arrivals = Arrivals(limits.message_bytes, limits.arrival_s, budget)
-        self._place = place
         self._counts = counts
         self._limits = limits
         self._under_way = 0
@@ -145,7 +142,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
 
     def _unknown(self, method: str) -> Handler:
         async def refused(_requests: AsyncIterator[bytes], _context: Context) -> NoReturn:
-            raise Unimplemented(f"this node has no method {method[:NAME_SHOWN]}{self._place}")
+            raise Unimplemented(f"this node has no method {method[:NAME_SHOWN]}")
 
         made: Handler = grpc.stream_stream_rpc_method_handler(self._guarded(UNKNOWN_METHOD, refused))
         return made

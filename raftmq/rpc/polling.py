@@ -4,8 +4,8 @@ All connections of a process share one thread of gRPC. For each event, as that a
 queues the event for the loop, and writes a byte to a socket pair, which wakes the loop. The loop reads one byte each
 time round, and takes all events that are queued. Where large messages make more events than the loop has rounds, the
 pair fills; it holds some hundred bytes. A thread that writes to a full pair waits until most of it has been read, and
-every link of the node stands still, heartbeats too, though the loop is on time: for more than a second, and followers
-elect.
+every connection of a client stands still, though the loop is on time: for more than a second. (The links between
+nodes do not pass that thread.)
 
 So the writing end is made not to block. No event is lost by that, though the byte for it is:
 

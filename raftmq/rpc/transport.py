@@ -129,7 +129,7 @@ class GrpcTransport:
     def is_connected(self, node: NodeId) -> bool:
         """`node` has accepted a stream from here that still lives."""
         peer = self._peers.get(node)
-        return peer is not None and peer.links[Channel.RAFT].stats.is_up
+        return peer is not None and peer.links[Channel.RAFT].is_up
 
     @property
     def stats(self) -> tuple[LinkStats, ...]:
@@ -150,6 +150,8 @@ class GrpcTransport:
     # -- what links report -----------------------------------------------------------------------------------------
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
+        if (peer := self._peers.get(node)) is not None:
+            peer.forward.peer_is_up()
         self._receiver.on_peer_up(node, channel)
 
     def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:

@@ -16,19 +16,20 @@ import grpc
 import structlog
 from grpc import aio
 
+from raftmq.frozen import frozen
 from raftmq.tls import NodeFiles, any_node_name, node_name
 from raftmq.tls.diagnosis import needs_plain_text
-from raftmq.tls.pem import CertificateError, Pems, is_exposed, read
+from raftmq.tls.pem import CertificateError, Pems, blocks, is_exposed, read
 
 LOOK_EVERY_S = 5.0
-_INSECURE = b"insecure"
-"""gRPC's name for the security of a connection in plain text."""
+_LABEL_MAX = 63
 
 Options = Sequence[tuple[str, int]]
+Names = tuple[str, ...] | None
+"""What the certificate at the other end of a connection stands for, in small letters; None in plain text."""
 if TYPE_CHECKING:
     from raftmq.tls.certificates import Certificate
 
-    Context = aio.ServicerContext[Any, Any]
 _Configuration = grpc.ServerCertificateConfiguration
 
 _log = structlog.get_logger(__name__)
@@ -49,17 +50,48 @@ def _check(pems: Pems, files: NodeFiles) -> Certificate:
             f"the certificate in {files.certificate} may not be used for listening and dialling, and a node does both: "
             "it needs the extended key usages serverAuth and clientAuth"
         )
-    try:
-        ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(files.certificate, files.key)
-    except ssl.SSLError as error:  # a key that is too short, for example: gRPC takes it, and the other ports do not
-        raise CertificateError(f"TLS cannot use the certificate in {files.certificate}: {error.reason}") from None
     return own
+
+
+def _authorities(pems: Pems) -> str:
+    """As ``ssl`` takes them: without the comments between them, which may be in any language."""
+    return b"".join(block for label, block in blocks(pems.roots) if label == "CERTIFICATE").decode("ascii", "ignore")
+
+
+@frozen
+class _BetweenNodes:
+    """Contexts for the two ends of a connection between nodes. Each end asks for a certificate of an authority in
+    ``roots``; its names are compared by ``caller_problem`` and ``answerer_problem``."""
+
+    answering: ssl.SSLContext
+    dialling: ssl.SSLContext
+
+
+def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
+    """Made when `files` have been checked, as ``ssl`` reads them by itself. Raises CertificateError."""
+    made = _BetweenNodes(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    made.answering.num_tickets = 0
+    for context in (made.answering, made.dialling):
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # an authority in `roots` need not have signed itself
+        context.set_alpn_protocols(["h2"])
+        try:
+            context.load_cert_chain(files.certificate, files.key)
+            context.load_verify_locations(cadata=_authorities(pems))
+        except OSError as error:  # a key that is too short, for example: gRPC's library takes it, and ``ssl`` does not
+            reason = getattr(error, "reason", None) or error
+            raise CertificateError(f"TLS cannot use the certificate in {files.certificate}: {reason}") from None
+    return made
 
 
 def read_files(files: NodeFiles) -> tuple[Pems, Certificate]:
     """What is there, and the node's own certificate. Raises CertificateError where a node could not use it."""
     pems = _read(files)
-    return pems, _check(pems, files)
+    own = _check(pems, files)
+    _between_nodes(pems, files)
+    return pems, own
 
 
 class PlainText:
@@ -80,11 +112,20 @@ class PlainText:
     def listening(self, *, client_certificates: bool) -> None:
         return None
 
-    def caller_problem(self, context: Context, node: int | None = None) -> str:
+    def answering(self) -> ssl.SSLContext | None:
+        return None
+
+    def caller_problem(self, names: Names, node: int | None = None) -> str:
         return ""
 
-    def nodes_of(self, context: Context) -> frozenset[int]:
+    def nodes_of(self, names: Names) -> frozenset[int]:
         return frozenset()
+
+    def dialling(self, node: int | None) -> dict[str, Any]:
+        return {}
+
+    def answerer_problem(self, names: Names, node: int | None) -> str:
+        return ""
 
     def dial(self, address: str, node: int | None, options: Options) -> aio.Channel:
         return aio.insecure_channel(address, options=options)
@@ -114,7 +155,9 @@ class NodeTls:
         self.name = node_name(node, cluster)
         self._cluster = cluster
         self._any_node = re.compile(re.escape(any_node_name(cluster)).replace("node", r"node(-\d+)?", 1))
-        self._pems, self.certificate = read_files(files)
+        self._pems = _read(files)
+        self.certificate = _check(self._pems, files)
+        self._between_nodes = _between_nodes(self._pems, files)
         if self.name not in [name.lower() for name in self.certificate.names]:
             raise CertificateError(
                 f"the certificate in {files.certificate} is not that of node {node}: it has to stand for "
@@ -161,31 +204,35 @@ class NodeTls:
         is_asked = self._knows_by_certificate and not for_strangers
         context.verify_mode = ssl.CERT_REQUIRED if is_asked else ssl.CERT_OPTIONAL
         context.load_cert_chain(self._files.certificate, self._files.key)
-        context.load_verify_locations(cadata=self._pems.roots.decode("ascii", "replace"))
+        context.load_verify_locations(cadata=_authorities(self._pems))
         return context
 
     async def open_http(self, host: str, port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """A connection to this node's own http port, from another process of its machine."""
-        context = ssl.create_default_context(cadata=self._pems.roots.decode("ascii", "replace"))
+        context = ssl.create_default_context(cadata=_authorities(self._pems))
         context.load_cert_chain(self._files.certificate, self._files.key)
         return await asyncio.open_connection(host, port, ssl=context, server_hostname=self.name)
 
-    def caller_problem(self, context: Context, node: int | None = None) -> str:
+    def answering(self) -> ssl.SSLContext | None:
+        """For the next connection to the port for nodes."""
+        return self._between_nodes.answering
+
+    def caller_problem(self, names: Names, node: int | None = None) -> str:
         """Why the caller at the port for nodes is not `node`, as it says, or is none at all; empty: it is."""
-        caller = context.auth_context()
-        if self.accepts_both and _INSECURE in caller.get("transport_security_type", ()):
-            return ""
-        names = [name.decode("ascii", "replace").lower() for name in caller.get("peer_dns", ())]
-        if node_name(node, self._cluster) in names if node is not None else any(map(self._any_node.fullmatch, names)):
+        if (names is None and self.accepts_both) or self._is_node(names, node):
             return ""
         says = "this port is for nodes" if node is None else f"it says that it is node {node}"
-        return f"{says}, and its certificate stands for {', '.join(names) or 'no name'}"
+        return f"{says}, and its certificate stands for {_listed(names)}"
 
-    def nodes_of(self, context: Context) -> frozenset[int]:
-        """The nodes for which the caller's certificate stands: one, unless an authority makes them otherwise. None in
-        plain text."""
-        names = (name.decode("ascii", "replace").lower() for name in context.auth_context().get("peer_dns", ()))
-        found = (self._any_node.fullmatch(name) for name in names)
+    def _is_node(self, names: Names, node: int | None) -> bool:
+        if node is None:
+            return any(map(self._any_node.fullmatch, names or ()))
+        return node_name(node, self._cluster) in (names or ())
+
+    def nodes_of(self, names: Names) -> frozenset[int]:
+        """The nodes for which a certificate stands: one, unless an authority makes them otherwise. None in plain
+        text."""
+        found = map(self._any_node.fullmatch, names or ())
         return frozenset(-int(name[1]) for name in found if name is not None and name[1])
 
     # -- dialling ----------------------------------------------------------------------------------------------------
@@ -195,10 +242,24 @@ class NodeTls:
         text where that node accepts nothing else."""
         return PLAIN_TEXT if self.accepts_both and await needs_plain_text(address) else self
 
+    def dialling(self, node: int | None) -> dict[str, Any]:
+        """Arguments of asyncio for a connection to the port for nodes of `node`; None: of any node."""
+        name = self._name_of(node)  # proxies may choose by it; ``ssl`` sends no part that is longer than DNS allows
+        is_for_dns = all(0 < len(part) <= _LABEL_MAX for part in name.split("."))
+        return {"ssl": self._between_nodes.dialling, "server_hostname": name if is_for_dns else ""}
+
+    def answerer_problem(self, names: Names, node: int | None) -> str:
+        """Why the one who answered a dial is not `node`, or none at all; empty: it is."""
+        if self._is_node(names, node):
+            return ""
+        return f"{self._name_of(node)} was dialled, and the certificate there stands for {_listed(names)}"
+
+    def _name_of(self, node: int | None) -> str:
+        return any_node_name(self._cluster) if node is None else node_name(node, self._cluster)
+
     def dial(self, address: str, node: int | None, options: Options) -> aio.Channel:
-        """A connection to `node` alone, whatever the address leads to; None: to any node of this cluster."""
-        expected = any_node_name(self._cluster) if node is None else node_name(node, self._cluster)
-        pems = self._pems
+        """A channel to the port for clients of `node` alone, whatever the address leads to; None: of any node."""
+        expected, pems = self._name_of(node), self._pems
         credentials = grpc.ssl_channel_credentials(pems.roots, pems.key, pems.certificate)
         return aio.secure_channel(address, credentials, [*options, ("grpc.ssl_target_name_override", expected)])
 
@@ -221,6 +282,7 @@ class NodeTls:
             if pems == self._pems:
                 return False
             certificate = _check(pems, self._files)
+            self._between_nodes = _between_nodes(pems, self._files)
         except CertificateError as error:
             self._report(error)
             return False
@@ -237,6 +299,10 @@ class NodeTls:
     def _configuration(self) -> _Configuration:
         pems = self._pems  # once: another thread may replace them, and a key fits its own certificate alone
         return grpc.ssl_server_certificate_configuration([(pems.key, pems.certificate)], pems.roots)
+
+
+def _listed(names: Names) -> str:
+    return ", ".join(names or ()) or "no name"
 
 
 Security = NodeTls | PlainText

@@ -14,7 +14,6 @@ from grpc import aio
 from raftmq.access.callers import Caller
 from raftmq.broker import CallDispatcher, ClientServer, Forwarder, ServerFacts, Surroundings, assemble
 from raftmq.broker.deadlines import LEADER_WAIT_MS
-from raftmq.broker.routing import error_of
 from raftmq.broker.view import MetadataView
 from raftmq.coordinator.coordinator import Coordinator
 from raftmq.errors import RaftmqError, Unavailable
@@ -45,6 +44,7 @@ from tests.broker.fakes import (
     transactions_of,
 )
 from tests.coordinator.fakes import GroupsHost, ManualClock
+from tests.statuses import error_of
 
 MAX_MESSAGE_BYTES = 2 * 1024 * 1024
 FACTS = ServerFacts(BootCount(3), MAX_MESSAGE_BYTES, 1024 * 1024)

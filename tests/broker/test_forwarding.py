@@ -3,10 +3,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-import grpc
 import pytest
-from grpc import aio
-from grpc.aio import Metadata
 
 from raftmq import status
 from raftmq.access.callers import ANONYMOUS, Caller
@@ -260,10 +257,6 @@ async def test_leadership_is_transferred_by_the_leader(pair: Pair) -> None:
 # -- what the way itself may do --------------------------------------------------------------------------------------
 
 
-def rpc_error(code: grpc.StatusCode, trailers: tuple[tuple[str, str | bytes], ...] = ()) -> aio.AioRpcError:
-    return aio.AioRpcError(code, Metadata(), Metadata(*trailers), details="said by gRPC", debug_error_string=None)
-
-
 async def told_of(error: BaseException) -> RaftmqError:
     async def forward(node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
         raise error
@@ -276,26 +269,6 @@ async def told_of(error: BaseException) -> RaftmqError:
 async def test_nothing_was_sent_where_there_was_no_connection() -> None:
     error = await told_of(ConnectionRefusedError("refused"))
     assert (type(error), error.outcome) == (Unavailable, Outcome.NOT_APPLIED)
-
-
-async def test_the_other_nodes_answer_keeps_its_reason_and_outcome() -> None:
-    sent = DeadlineExceeded("late", outcome=Outcome.APPLIED, metadata={"base_offset": "9"})
-    wire = status.encode(sent)
-    error = await told_of(rpc_error(grpc.StatusCode[wire.code], wire.trailers))
-    assert (type(error), error.outcome, error.metadata) == (DeadlineExceeded, Outcome.APPLIED, {"base_offset": "9"})
-
-
-@pytest.mark.parametrize("code", [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED])
-async def test_a_bare_status_means_that_nobody_knows(code: grpc.StatusCode) -> None:
-    error = await told_of(rpc_error(code))
-    assert error.code == code.name
-    assert error.outcome is Outcome.UNKNOWN
-
-
-async def test_a_link_that_is_closed_under_a_call_cancels_nobody() -> None:
-    """What gRPC raises for whoever waits on a channel that is closed."""
-    error = await told_of(asyncio.CancelledError())
-    assert (type(error), error.outcome) == (Unavailable, Outcome.UNKNOWN)
 
 
 async def test_who_is_cancelled_while_it_waits_for_another_node_is_cancelled() -> None:

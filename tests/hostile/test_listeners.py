@@ -13,12 +13,12 @@ import pytest
 from grpc import aio
 
 from raftmq import status
-from raftmq.broker.routing import error_of
 from raftmq.errors import DeadlineExceeded, InvalidArgument, MessageTooLarge, Outcome, Overloaded, Unimplemented
 from raftmq.rpc.interceptor import CallCounts, CallInterceptor, CallLimits
-from raftmq.rpc.options import MAX_MESSAGE_BYTES
+from raftmq.rpc.wire.call import MAX_MESSAGE_BYTES
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.hostile.node import METHODS, PATIENCE_S, TOPIC, Node
+from tests.statuses import error_of
 
 KINDS = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 LIMIT = 16 * 2**20
@@ -32,12 +32,13 @@ pytestmark = pytest.mark.integration
 
 @pytest.mark.parametrize("method", sorted(METHODS))
 def test_a_message_above_the_limit_says_so(node: Node, method: str) -> None:
-    """The peers' listener takes whatever a client may send, and what goes around it; gRPC's own refusal is bare."""
+    """The peers' listener takes whatever a client may send, and what goes around it."""
     is_peer = "/raftmq.internal." in method
     with node.unchanged():
         error = node.call(method, [bytes(MAX_MESSAGE_BYTES + 1 if is_peer else LIMIT + 1)]).error
     assert type(error) is MessageTooLarge
-    assert is_peer or (error.outcome, str(LIMIT) in error.message) == (Outcome.NOT_APPLIED, True)
+    assert error.outcome is Outcome.NOT_APPLIED
+    assert str(MAX_MESSAGE_BYTES if is_peer else LIMIT) in error.message
 
 
 @pytest.mark.parametrize("method", ["/raftmq.v1.Broker/Nothing", "/raftmq.internal.v1.Peer/Nothing", "/a.b/C", "/x"])

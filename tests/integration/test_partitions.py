@@ -6,7 +6,6 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq.broker.routing import error_of
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.errors import DeadlineExceeded, Outcome, RaftmqError
 from raftmq.ids import NodeId
@@ -14,6 +13,7 @@ from raftmq.records.batch import make_batch
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.integration.links import Links
 from tests.integration.workload import TOPIC, UNKNOWN, Workload, until
+from tests.statuses import error_of
 
 pytestmark = pytest.mark.integration
 

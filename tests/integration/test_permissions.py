@@ -21,7 +21,6 @@ import raftmq
 from raftmq.access.audit import FILE
 from raftmq.broker.authorizer import NEEDS, Need
 from raftmq.broker.methods import full_name, services
-from raftmq.broker.routing import error_of
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client.access_rules import OPERATIONS, RESOURCES, AccessRule
 from raftmq.config import dump, load
@@ -31,6 +30,7 @@ from raftmq.tls.authority import Authority
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, queue_pb2, types_pb2
 from tests.broker.test_authorizer import fill
 from tests.integration.clusters import configuration, end
+from tests.statuses import error_of
 from tests.tls.files import write_client
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]

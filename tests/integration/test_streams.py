@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from grpc import aio
 
 import raftmq
-from raftmq import status
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client
-from raftmq.errors import NotLeader, RaftmqError, ShuttingDown
+from raftmq.errors import NotLeader, ShuttingDown
 from raftmq.ids import NodeId
 from raftmq.records.batch import decode_records, make_batch
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.integration.workload import until
+from tests.statuses import error_of
 
 pytestmark = pytest.mark.integration
 
@@ -58,10 +58,6 @@ class Stub:
 
     async def __aexit__(self, *_: object) -> None:
         await self.channel.close(grace=None)
-
-
-def error_of(error: aio.AioRpcError) -> RaftmqError:
-    return status.decode(error.code().name, error.details() or "", cast(Any, error.trailing_metadata() or ()))
 
 
 async def produce(broker: Any, count: int, halfway: asyncio.Event) -> list[types_pb2.Receipt]:

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Iterable
-from typing import Any, cast
+from collections.abc import Awaitable
 
-import grpc
 import pytest
-from grpc import aio
 
-from raftmq.errors import OffsetOutOfRange, Outcome, Unavailable
+from raftmq.errors import DeadlineExceeded, NotReady, OffsetOutOfRange, Outcome, Unavailable
 from raftmq.ids import NodeId
 from raftmq.internal.v1 import peer_pb2
 from raftmq.rpc.server import PeerServer
@@ -42,11 +39,11 @@ async def test_without_a_connection_the_call_surely_did_nothing(pair: tuple[Node
 
 
 async def test_calls_work_again_after_the_peer_restarted(pair: tuple[Node, Node]) -> None:
-    """What fails meanwhile fails as NOT_APPLIED, or as a bare status where the end was not noticed yet."""
+    """What fails meanwhile fails as NOT_APPLIED, or as UNKNOWN where the end was not noticed yet."""
     one, two = pair
     await one.transport.forward(TWO, REQUEST, PATIENCE_S)
     await two.stop()
-    with pytest.raises((Unavailable, aio.AioRpcError)):
+    with pytest.raises(Unavailable):
         await one.transport.forward(TWO, REQUEST, PATIENCE_S)
     await two.start()
     async with asyncio.timeout(PATIENCE_S):
@@ -54,7 +51,7 @@ async def test_calls_work_again_after_the_peer_restarted(pair: tuple[Node, Node]
             try:
                 response = await one.transport.forward(TWO, REQUEST, PATIENCE_S)
                 break
-            except (Unavailable, aio.AioRpcError):
+            except Unavailable:
                 await asyncio.sleep(0)
     assert response.response == b"question"
 
@@ -72,11 +69,9 @@ async def test_a_silent_address_is_unavailable_in_time(pair: tuple[Node, Node]) 
 
 async def test_a_call_for_another_cluster_is_refused(pair: tuple[Node, Node]) -> None:
     request = peer_pb2.ForwardRequest(cluster_id="cluster-b", request=b"question")
-    with pytest.raises(aio.AioRpcError) as raised:
+    with pytest.raises(NotReady) as raised:
         await pair[0].transport.forward(TWO, request, PATIENCE_S)
-    trailers = dict(cast("Iterable[tuple[str, str]]", raised.value.trailing_metadata()))
-    assert trailers["raftmq-reason"] == "NOT_READY"
-    assert trailers["raftmq-outcome"] == "NOT_APPLIED"
+    assert raised.value.outcome is Outcome.NOT_APPLIED
 
 
 async def stubborn(request: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
@@ -98,14 +93,18 @@ async def test_the_answer_of_the_other_node_comes_as_it_is() -> None:
     one = await Node(1).start()
     server = PeerServer("127.0.0.1:0", info(2), CLUSTER, one.recorder, stubborn, one.identify, one.send_snapshot)
     one.transport.set_peers({TWO: ("127.0.0.1", await server.start())})
-    with pytest.raises(aio.AioRpcError) as raised:
+    with pytest.raises(OffsetOutOfRange) as refused:
         await ask(b"refuse", PATIENCE_S)
-    assert raised.value.code() is grpc.StatusCode.OUT_OF_RANGE
-    trailers: Any = raised.value.trailing_metadata()
-    assert dict(trailers)["raftmq-outcome"] == "NOT_APPLIED"
-    with pytest.raises(aio.AioRpcError) as raised:
-        await ask(b"hang", 0.2)
-    assert raised.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
+    assert (refused.value.outcome, refused.value.field) == (Outcome.NOT_APPLIED, "offset")
+    with pytest.raises(DeadlineExceeded) as late:
+        await ask(b"hang", 0.05)
+    assert late.value.outcome is Outcome.UNKNOWN
+    waits = asyncio.ensure_future(ask(b"hang", PATIENCE_S))
+    await ask(b"", PATIENCE_S)
+    one.transport.set_peers({})  # the node has moved, or was removed
+    with pytest.raises(Unavailable) as closed:
+        await waits
+    assert closed.value.outcome is Outcome.UNKNOWN
     await server.close()
     await one.stop()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from typing import NamedTuple
 
@@ -26,6 +27,13 @@ class Pair(NamedTuple):
     transport: GrpcTransport
     sender: Recorder
     receiver: Recorder
+
+    def stall(self, channel: Channel) -> None:
+        """The socket takes nothing until the test next waits, and an empty message is ahead of what is sent."""
+        call = self.transport._peers[TWO].links[channel]._call
+        call.connection.pause_writing()
+        call.send(b"")
+        asyncio.get_running_loop().call_soon(call.connection.resume_writing)
 
 
 @pytest_asyncio.fixture
@@ -53,6 +61,11 @@ async def test_send_delivers_nothing_by_itself(pair: Pair) -> None:
     assert pair.receiver.frames == []
 
 
+async def test_a_frame_does_not_wait_where_there_is_room(pair: Pair) -> None:
+    pair.transport.send(TWO, Channel.RAFT, append(1))
+    assert [(stats.messages, stats.queued_pieces) for stats in pair.transport.stats] == [(1, 0), (0, 0)]
+
+
 @pytest.mark.parametrize("channel", Channel)
 async def test_a_channel_keeps_the_order(pair: Pair, channel: Channel) -> None:
     for index in range(1, 101):
@@ -62,6 +75,7 @@ async def test_a_channel_keeps_the_order(pair: Pair, channel: Channel) -> None:
 
 
 async def test_control_goes_before_data(pair: Pair) -> None:
+    pair.stall(Channel.RAFT)
     for index in (1, 2, 3):
         pair.transport.send(TWO, Channel.RAFT, append(index, LARGE))
     pair.transport.send(TWO, Channel.RAFT, heartbeat(7))
@@ -72,7 +86,8 @@ async def test_control_goes_before_data(pair: Pair) -> None:
     assert first.messages == reply(5).messages
 
 
-async def test_small_frames_travel_together(pair: Pair) -> None:
+async def test_small_frames_that_wait_travel_together(pair: Pair) -> None:
+    pair.stall(Channel.RAFT)
     for index in range(1, 51):
         pair.transport.send(TWO, Channel.RAFT, append(index))
     await pair.receiver.until(lambda: pair.receiver.appended == [*range(1, 51)])
@@ -87,6 +102,7 @@ async def test_an_oversize_frame_is_split(pair: Pair) -> None:
 
 
 async def test_of_heartbeats_that_wait_only_the_newest_is_sent(pair: Pair) -> None:
+    pair.stall(Channel.RAFT)
     for sequence in (1, 2, 3):
         pair.transport.send(TWO, Channel.RAFT, heartbeat(sequence))
     await pair.receiver.until(lambda: pair.receiver.beats == [3])
@@ -99,6 +115,7 @@ async def test_a_frame_to_an_unknown_node_is_dropped(pair: Pair) -> None:
 
 
 async def test_there_is_no_room_behind_what_waits_until_it_has_left(pair: Pair) -> None:
+    pair.stall(Channel.BULK)
     assert pair.transport.has_room(TWO, Channel.BULK, 0)
     assert not pair.transport.has_room(TWO, Channel.BULK, 1 << 40)
     for index in range(1, 9):
@@ -113,6 +130,7 @@ async def test_there_is_no_room_behind_what_waits_until_it_has_left(pair: Pair) 
 async def test_a_full_queue_drops_and_the_stream_starts_over(pair: Pair) -> None:
     """Whoever lost something is told by ``on_peer_up``; the other channel is not touched."""
     ups = len(pair.sender.ups)
+    pair.stall(Channel.BULK)
     pair.transport.send(TWO, Channel.RAFT, append(1))
     for index in range(1, LIMITS.max_pieces + 2):
         pair.transport.send(TWO, Channel.BULK, append(index))

@@ -1,4 +1,5 @@
-"""A name that leads to another address, as that of a pod that came back: how soon gRPC looks again."""
+"""A name that leads to another address, as that of a pod that came back: how soon a client looks again. Nodes look
+for each dial."""
 
 from __future__ import annotations
 
@@ -11,7 +12,6 @@ import pytest
 from grpc import ChannelConnectivity, aio
 
 from raftmq.client.connection import CHANNEL_OPTIONS
-from raftmq.rpc.options import ChannelOptions, channel_options
 
 GRPC_WOULD_WAIT_S = 30.0
 A_RECORD = 1
@@ -46,15 +46,14 @@ async def names() -> AsyncIterator[tuple[Names, int]]:
     transport.close()
 
 
-@pytest.mark.parametrize("options", [CHANNEL_OPTIONS, channel_options()], ids=["client", "between-nodes"])
-async def test_a_name_that_leads_elsewhere_by_now_is_looked_up_soon(
-    names: tuple[Names, int], options: ChannelOptions
-) -> None:
+async def test_a_name_that_leads_elsewhere_by_now_is_looked_up_soon(names: tuple[Names, int]) -> None:
     server = aio.server()
     port = server.add_insecure_port("127.0.0.2:0")
     await server.start()
     dns, dns_port = names
-    async with aio.insecure_channel(f"dns://127.0.0.1:{dns_port}/node-1.test:{port}", options=options) as channel:
+    async with aio.insecure_channel(
+        f"dns://127.0.0.1:{dns_port}/node-1.test:{port}", options=CHANNEL_OPTIONS
+    ) as channel:
         state = channel.get_state(try_to_connect=True)
         while state is not ChannelConnectivity.READY:
             if state is ChannelConnectivity.TRANSIENT_FAILURE:

@@ -14,10 +14,12 @@ from structlog.testing import capture_logs
 from raftmq.ids import NodeId
 from raftmq.internal.v1 import peer_pb2
 from raftmq.ports import Channel
-from raftmq.rpc import options, peer_stream
+from raftmq.rpc import peer_stream
 from raftmq.rpc.peer_stream import LinkStats
 from raftmq.rpc.probe import ProbeResult, probe
 from raftmq.rpc.send_queue import OutboxLimits, SendQueue
+from raftmq.rpc.wire import serving
+from raftmq.rpc.wire.connection import Pings
 
 from .nodes import CLUSTER, PATIENCE_S, Node, append, heartbeat, reply
 from .relay import Relay
@@ -161,8 +163,15 @@ async def test_silence_after_a_cut_is_no_proof(link: Link) -> None:
     assert link.one.recorder.losses == []
 
 
+@pytest.fixture
+def quick_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peer_stream, "PINGS", Pings(0.02, 20))
+
+
 @pytest.mark.parametrize("direction", ["forward", "backward"])
-async def test_a_black_hole_in_one_direction_is_noticed_and_the_other_link_lives(link: Link, direction: str) -> None:
+async def test_a_black_hole_in_one_direction_is_noticed_and_the_other_link_lives(
+    quick_pings: None, link: Link, direction: str
+) -> None:
     """No byte tells of it: only the unanswered ping does. Node 2's own streams do not go through this relay."""
     link.two.transport.set_peers({ONE: ("127.0.0.1", link.one.port)})
     await link.two.recorder.until(lambda: (ONE, Channel.RAFT) in link.two.recorder.ups)
@@ -179,11 +188,20 @@ async def test_a_black_hole_in_one_direction_is_noticed_and_the_other_link_lives
     assert link.one.recorder.losses == []
 
 
+async def test_the_listener_lets_go_of_a_peer_that_has_vanished(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Half open: its end of the connection is there, and nothing will ever come."""
+    monkeypatch.setattr(serving, "PINGS", Pings(0.02, 20))
+    async with linked() as link:
+        connections = [stream.connection for stream in link.two.server._streams.values()]
+        link.relay.forward.clear()
+        for connection in connections:
+            assert "a ping was not answered" in await asyncio.wait_for(connection.ended, PATIENCE_S)
+
+
 async def test_an_idle_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both ends ping while nothing is said, and neither punishes the other for it with a GOAWAY."""
-    for name in ("PING_TIMEOUT_MS", "BULK_PING_TIMEOUT_MS"):  # a busy machine is not what is tested
-        monkeypatch.setattr(options, name, int(PATIENCE_S * 1_000))
-    monkeypatch.setattr(options, "SERVER_KEEPALIVE_MS", options.KEEPALIVE_MS)
+    """Both ends ping while nothing is said."""
+    for module, name in ((peer_stream, "PINGS"), (peer_stream, "BULK_PINGS"), (serving, "PINGS")):
+        monkeypatch.setattr(module, name, Pings(0.01, 20))
     async with linked() as link:
         chunks = link.relay.chunks
         await link.relay.until(lambda: link.relay.chunks > chunks + 100)  # each end must have pinged more than twice

@@ -14,9 +14,12 @@ from structlog.testing import capture_logs
 from raftmq.internal.v1 import peer_pb2
 from raftmq.ports import Frame
 from raftmq.rpc.codec import encode_frame
-from raftmq.rpc.options import MAX_MESSAGE_BYTES, channel_options
 from raftmq.rpc.peer_stream import BOOT_METADATA
+from raftmq.rpc.probe import ProbeResult, probe
+from raftmq.rpc.wire import serving
+from raftmq.rpc.wire.call import MAX_MESSAGE_BYTES
 
+from .library import OPTIONS
 from .nodes import CLUSTER, PATIENCE_S, Node, RawCall, append, heartbeat, hello, info, open_stream
 
 REFUSED = grpc.StatusCode.FAILED_PRECONDITION
@@ -31,7 +34,7 @@ async def node() -> AsyncIterator[Node]:
 
 @pytest_asyncio.fixture
 async def channel(node: Node) -> AsyncIterator[aio.Channel]:
-    async with aio.insecure_channel(f"127.0.0.1:{node.port}", options=channel_options()) as channel:
+    async with aio.insecure_channel(f"127.0.0.1:{node.port}", options=OPTIONS) as channel:
         yield channel
 
 
@@ -183,8 +186,25 @@ async def test_a_message_above_the_cap_ends_its_stream_only(node: Node, channel:
 
 
 async def test_one_port_takes_one_listener(node: Node) -> None:
-    """By default gRPC lets two servers share a port, and each loses half of its connections."""
     second = Node(3)
     second.port = node.port
     with pytest.raises(OSError, match="cannot listen"):
         await second.start()
+
+
+async def test_a_port_that_is_full_does_not_look_like_a_process_that_is_gone(node: Node) -> None:
+    node.server._port._connections_max = 0
+    assert await probe("127.0.0.1", node.port, PATIENCE_S) is ProbeResult.ALIVE
+
+
+async def test_silence_does_not_hold_a_connection_or_a_call(
+    node: Node, channel: aio.Channel, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await accepted(channel, hello())
+    monkeypatch.setattr(serving, "ARRIVAL_S", 0.01)
+    assert await code(open_stream(channel)) is REFUSED
+    unasked = channel.stream_unary("/raftmq.internal.v1.Peer/Forward", None, None)(None)
+    assert await code(unasked) is grpc.StatusCode.DEADLINE_EXCEEDED
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    assert await asyncio.wait_for(reader.read(), PATIENCE_S), "the settings, and then the end"
+    writer.close()

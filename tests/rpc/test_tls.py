@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -13,11 +14,12 @@ from grpc import aio
 from raftmq.errors import Unavailable
 from raftmq.internal.v1 import peer_pb2, peer_pb2_grpc
 from raftmq.ports import Channel
-from raftmq.rpc.options import channel_options
+from raftmq.rpc.calls import identify
 from raftmq.rpc.probe import ProbeResult, probe
 from raftmq.tls import node_name
 from raftmq.tls.authority import Authority, Use
-from raftmq.tls.node import NodeTls
+from raftmq.tls.diagnosis import Accepted, accepted_at
+from raftmq.tls.node import PLAIN_TEXT, NodeTls
 from tests.tls.files import node_pems, write_node
 
 from .nodes import CLUSTER, PATIENCE_S, Node, heartbeat, hello, open_stream
@@ -57,10 +59,40 @@ async def test_nodes_with_certificates_talk_and_are_alive(nodes: tuple[Node, Nod
 
 async def test_an_address_that_leads_to_another_node_is_not_talked_to(nodes: tuple[Node, Node]) -> None:
     one, two = nodes
-    channel = one.security.dial(f"127.0.0.1:{two.port}", 3, channel_options())
-    async with channel:
-        with pytest.raises(aio.AioRpcError, match="Hostname Verification"):
+    one.transport.set_peers({3: ("127.0.0.1", two.port)})
+    with pytest.raises(Unavailable, match=r"node-3\S+ was dialled, and the certificate there stands for .*node-2"):
+        await one.transport.forward(3, peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1), PATIENCE_S)
+    assert two.server.counts.snapshot() == {}
+
+
+async def test_a_node_of_another_authority_is_not_talked_to(nodes: tuple[Node, Node], tmp_path: Path) -> None:
+    """Though it has the right name, and would accept the caller."""
+    impostor = await secured(tmp_path, 3, Authority.create("other")).start()
+    with pytest.raises(Unavailable, match="certificate verify failed"):
+        await nodes[0].transport.identify("127.0.0.1", impostor.port, peer_pb2.IdentifyRequest(), PATIENCE_S)
+    await impostor.stop()
+
+
+@pytest.mark.parametrize("accepts_both", [False, True])
+async def test_plain_text_is_served_only_where_it_is_allowed(nodes: tuple[Node, Node], accepts_both: bool) -> None:
+    address = f"127.0.0.1:{nodes[1].port}"
+    nodes[1].security.accepts_both = accepts_both
+    assert await accepted_at(address, PATIENCE_S) == Accepted(tls=True, plain_text=accepts_both)
+    asking = identify(address, peer_pb2.IdentifyRequest(), PATIENCE_S, PLAIN_TEXT)
+    (answer,) = await asyncio.gather(asking, return_exceptions=True)
+    assert type(answer) is (peer_pb2.IdentifyResponse if accepts_both else Unavailable)
+
+
+async def test_a_caller_without_a_certificate_gets_no_connection(nodes: tuple[Node, Node]) -> None:
+    """Also where plain text would do."""
+    two = nodes[1]
+    two.security.accepts_both = True
+    credentials = grpc.ssl_channel_credentials(AUTHORITY.certificate)
+    name = [("grpc.ssl_target_name_override", node_name(2, CLUSTER))]
+    async with aio.secure_channel(f"127.0.0.1:{two.port}", credentials, name) as channel:
+        with pytest.raises(aio.AioRpcError) as refusal:
             await channel.unary_unary("/raftmq.internal.v1.Peer/Identify", None, None)(b"", timeout=PATIENCE_S)
+    assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 def _channel(node: Node, name: str, *names: str, authority: Authority = AUTHORITY) -> aio.Channel:
@@ -86,7 +118,8 @@ async def test_only_a_node_may_call_and_only_as_itself(nodes: tuple[Node, Node])
                     await call(request.SerializeToString(), timeout=PATIENCE_S)
                 assert refusal.value.code() is grpc.StatusCode.PERMISSION_DENIED
             stream = open_stream(channel)
-            await stream.write(hello(1, to_node=2))
+            if names == (node_name(3, CLUSTER),):  # the others are refused before they have said anything
+                await stream.write(hello(1, to_node=2))
             assert await stream.code() is grpc.StatusCode.FAILED_PRECONDITION
             assert "its certificate stands for" in str(await stream.details())
     assert two.recorder.frames == []
@@ -119,7 +152,7 @@ async def test_another_authority_gets_no_connection(nodes: tuple[Node, Node]) ->
 
 
 async def test_forwarding_goes_on_with_a_new_certificate(nodes: tuple[Node, Node], tmp_path: Path) -> None:
-    """The authority is replaced while a connection is down: gRPC would connect with the old certificate for ever."""
+    """The authority is replaced while a connection is down."""
     one, two = nodes
     one.transport.set_peers({two.id: ("127.0.0.1", two.port)})
     request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1, request=b"x")
