@@ -161,7 +161,7 @@ class Topic(Outbox[_Item]):
     async def receive(
         self, worker: str, attempt: str, count: int, wait_ms: int, acks: Sequence[bytes] = ()
     ) -> Received:
-        request = queue_pb2.ReceiveRequest(worker=worker, max_messages=count, lease=_LEASE)
+        request = queue_pb2.ReceiveRequest(worker=worker, max_messages=count, lease=_LEASE, fill=True)
         request.max_wait.FromMilliseconds(wait_ms)
         if self._only_group() is not None:
             request.partition, request.attempt_id = 0, attempt

@@ -40,6 +40,7 @@ from raftmq.client.queue_admin import (
     QueueSettings,
     Redriven,
 )
+from raftmq.client.receiving_once import ReceivedMessage
 from raftmq.client.retry import RetryPolicy
 from raftmq.client.table import Table
 from raftmq.client.transaction_admin import TransactionDescription, TransactionSummary
@@ -99,6 +100,7 @@ __all__ = [
     "QueueMessage",
     "QueueSettings",
     "QueueWorker",
+    "ReceivedMessage",
     "RecordReceipt",
     "Redriven",
     "ReplicaDescription",

@@ -244,6 +244,7 @@ class BlockingQueues(_Part[Queues]):
     list_temporary = waited(Queues.list_temporary)
     describe_group = waited(Queues.describe_group)
     peek = waited(Queues.peek)
+    receive = waited(Queues.receive)
     settle = waited(Queues.settle)
     extend = waited(Queues.extend)
     redrive = waited(Queues.redrive)
@@ -302,6 +303,7 @@ class BlockingMessage:
     headers: tuple[tuple[str, bytes], ...]
     timestamp_ms: int | None
     append_time_ms: int
+    first_delivery_time_ms: int | None
     time_ms: int
     attempt: int
     failures: int

@@ -20,6 +20,7 @@ from raftmq.client.fetcher import FetchSettings
 from raftmq.client.functions import is_async
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.groups import GroupOptions, Groups, group_consumer
+from raftmq.client.key_runs import KEY_RUN_MAX
 from raftmq.client.login import Secret, session_of
 from raftmq.client.monitoring import Monitoring
 from raftmq.client.plans import Plans
@@ -348,6 +349,7 @@ class Client(PublishingClient):
         max_bytes: int = 1024 * 1024,
         partitions: Sequence[int] | None = None,
         unavailable_timeout_ms: int = 120_000,
+        key_run_max: int = 1,
     ) -> QueueWorker:
         """A worker of a queue group. A missing group is created with default settings. See `QueueWorker`.
 
@@ -359,9 +361,12 @@ class Client(PublishingClient):
         max_bytes: soft limit of an answer; at most 4 MiB.
         partitions: the partitions to take messages from; None: all.
         unavailable_timeout_ms: how long a partition may fail to answer before its last error is raised.
+        key_run_max: in a group that is ordered by key, how many messages of one key are leased at once, 1 to 1,000. The
+            program gets them one after the other all the same; with `QueueWorker.run`, many times as fast.
 
         Raises InvalidArgument, naming the parameter.
         """
+        in_range(1, KEY_RUN_MAX, key_run_max=key_run_max)
         if prefetch is not None:
             in_range(1, 10_000, prefetch=prefetch)
         in_range(1, 4 * 1024 * 1024, max_bytes=max_bytes)
@@ -369,7 +374,7 @@ class Client(PublishingClient):
         if lease_ms is not None:
             in_range(LEASE_MS_MIN, LEASE_MS_MAX, lease_ms=lease_ms)
         chosen = None if partitions is None else tuple(dict.fromkeys(partitions))
-        settings = WorkerSettings(worker, lease_ms, prefetch, max_bytes, chosen, unavailable_timeout_ms)
+        settings = WorkerSettings(worker, lease_ms, prefetch, max_bytes, chosen, unavailable_timeout_ms, key_run_max)
         return traced(QueueWorker)(self._router, topic, group, settings)
 
     def transaction(

@@ -14,12 +14,13 @@ from raftmq.client.convert import in_range, partitions_of
 from raftmq.client.demand import Demand
 from raftmq.client.event_loop import Opened
 from raftmq.client.handling import AsyncHandle, MessageHandler
+from raftmq.client.key_runs import KeyRun, first_of_keys
 from raftmq.client.leases import Delivery, Leases
 from raftmq.client.queue_message import QueueMessage as QueueMessage
 from raftmq.client.queue_message import ack_and_publish
-from raftmq.client.receiving import ReceiveCalls
+from raftmq.client.receiving import ReceiveCalls, may_ask_again
 from raftmq.client.receiving import WorkerSettings as WorkerSettings
-from raftmq.client.retry import may_retry_read, past_quotas
+from raftmq.client.retry import past_quotas
 from raftmq.client.router import Router
 from raftmq.client.settling import AckReceipt as AckReceipt
 from raftmq.client.settling import SettleAnswer, Settler
@@ -58,6 +59,9 @@ class QueueWorker:
     after a second, for workers that are free; with ``prefetch``, after the time of a lease. The end of the block
     releases all messages that the program did not take. None of this counts as a delivery.
 
+    **Keys.** With ``key_run_max`` several messages of one key are leased at once. The program gets each when it is done
+    with the one before; if that is retried or released, or takes over a second, those behind it go back unseen.
+
     **Partitions.** Without a list of partitions the worker takes messages of all, also of those added later.
 
     The worker survives changes of leader and deaths of nodes, and waits while its group is paused. Errors that it
@@ -71,6 +75,8 @@ class QueueWorker:
         self._settings = settings
         self._calls = ReceiveCalls(router, self, settings)
         self._ready: deque[QueueMessage] = deque()
+        self._runs: dict[KeyRun, None] = {}
+        """Those with messages that wait for an earlier one, and are not in `_ready`."""
         self._demand = Demand(settings.prefetch)
         self._room = self._demand.most
         # Invariant: room + reserved room + messages held = the most that are held.
@@ -143,10 +149,16 @@ class QueueWorker:
         their lease may last all the same: extended for another message, or by the broker's clock."""
         while self._ready:
             message = self._ready.popleft()
-            if message.lease_left_ms > 0:
+            if message.lease_left_ms > 0 and not (message._key_run and message._key_run.is_broken):
                 return message
             self._release([message])
         return None
+
+    def _offer(self, message: QueueMessage) -> None:
+        """The turn of a message has come that waited for another of its key."""
+        self._ready.append(message)
+        self._changed.set()
+        self._schedule_idle_check()
 
     def _release(self, messages: Sequence[QueueMessage]) -> asyncio.Task[None]:
         """Release `messages` in the background; `close` waits for it."""
@@ -194,7 +206,7 @@ class QueueWorker:
         """
         self._opened.check()
         in_range(1, 2**31 - 1, concurrency=concurrency)
-        self._room += self._demand.widen(concurrency)
+        self._room += self._demand.widen(concurrency * self._settings.key_run_max)
         await MessageHandler(MessageSource(self), handle, concurrency).run(stop)
 
     def _around(self, handle: AsyncHandle) -> AsyncHandle:
@@ -262,6 +274,8 @@ class QueueWorker:
             await asyncio.wait(self._polls.values())
         if self._idle is not None:
             self._idle.cancel()
+        for run in list(self._runs):
+            run.end()
         back, self._ready = list(self._ready), deque()
         await asyncio.gather(_release_all(back), *self._releases)
         await asyncio.gather(*(settler.drained() for settler in self._settlers.values()))
@@ -393,7 +407,7 @@ class QueueWorker:
         for message in messages:
             self._leases.hold(message.delivery)
             self._lease_s = max(self._lease_s, message.delivery.lease.length_ms / 1000)
-        self._ready.extend(kept)
+        self._ready.extend(kept if self._settings.key_run_max == 1 else first_of_keys(self, kept))
         if kept:
             self._changed.set()
             self._schedule_idle_check()
@@ -429,7 +443,7 @@ class QueueWorker:
         while True:
             try:
                 return await past_quotas(
-                    lambda: self._calls.ask(request, _may_ask_again, self._settings.unavailable_timeout_ms)
+                    lambda: self._calls.ask(request, may_ask_again, self._settings.unavailable_timeout_ms)
                 )
             except QueuePaused as paused:
                 self._has_none(request.partition)
@@ -523,11 +537,10 @@ class MessageSource:
         self._worker._leases.make_room(delivery)
 
     def acknowledge(self, message: QueueMessage, answer: SettleAnswer) -> None:
-        self._worker._settler(message.partition).ack(message.token, answer)
-
-
-def _may_ask_again(error: RaftmqError) -> bool:
-    return may_retry_read(error) and not isinstance(error, QueuePaused)
+        if message._key_run is None:
+            self._worker._settler(message.partition).ack(message.token, answer)
+        else:
+            message._key_run.acknowledge(message, answer)
 
 
 async def _release_all(messages: Sequence[QueueMessage]) -> None:

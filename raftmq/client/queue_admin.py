@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any, Literal, TypedDict, Unpack
 
 from raftmq import status
+from raftmq.client import receiving_once
 from raftmq.client.convert import checked, to_duration, to_timestamp, unknown_option
 from raftmq.client.retry import may_retry_read
 from raftmq.client.router import DEFAULT_TIMEOUT_MS, ClientPart
@@ -283,6 +284,8 @@ class Queues(ClientPart):
         answer = await self._read(lambda node: node.queue.Peek, request, timeout_ms)
         messages = tuple(_peeked(partition, message) for message in answer.messages)
         return messages, answer.next_offset if answer.HasField("next_offset") else None
+
+    receive = receiving_once.receive
 
     async def settle(
         self,

@@ -21,6 +21,7 @@ from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFa
 from raftmq.v1 import queue_pb2
 
 if TYPE_CHECKING:
+    from raftmq.client.key_runs import KeyRun
     from raftmq.client.queue import QueueWorker
 
 LEASE_MS_MIN, LEASE_MS_MAX = 100, 12 * 3_600_000
@@ -56,14 +57,14 @@ class QueueMessage:
         async with message:       # acknowledged at the end of the block; retried where the block raises
             await handle(message.value)
 
-    Every method raises LeaseExpired if the lease has run out: another worker may have the message by then. After an
-    error whose outcome is NOT_APPLIED, such as InvalidArgument, the message is still this worker's, and can be settled
-    again.
+    Every method raises LeaseExpired if the lease has run out: another worker may have the message by then. In a group
+    with ``late_acks``, `ack` does so only if another has it. After an error whose outcome is NOT_APPLIED, such as
+    InvalidArgument, the message is still this worker's, and can be settled again.
     """
 
-    __slots__ = ("_asked", "_is_promised", "_processing", "_refusal", "_worker", "append_time_ms", "attempt",
-                 "delivery", "failures", "headers", "is_settled", "key", "offset", "partition", "timestamp_ms", "token",
-                 "topic", "value")  # fmt: skip
+    __slots__ = ("_asked", "_is_promised", "_key_run", "_processing", "_refusal", "_worker", "append_time_ms",
+                 "attempt", "delivery", "failures", "first_delivery_time_ms", "headers", "is_settled", "key",
+                 "offset", "partition", "timestamp_ms", "token", "topic", "value")  # fmt: skip
 
     def __init__(self, worker: QueueWorker, wire: queue_pb2.QueueMessage, lease: Lease) -> None:
         record = wire.record
@@ -80,11 +81,15 @@ class QueueMessage:
         self.timestamp_ms = record.timestamp_ms or None
         """The producer's time in milliseconds since the Unix epoch; None: the producer set none."""
         self.append_time_ms = wire.append_time_ms
+        self.first_delivery_time_ms = wire.first_delivery_time_ms or None
+        """When the message was first delivered, since the Unix epoch; None: the cluster was too old to keep that."""
         self.attempt = wire.attempt
         """Which delivery of the message this is, from 1."""
         self.failures = wire.failures
         """How many deliveries have failed."""
         self._worker = worker
+        self._key_run: KeyRun | None = None
+        """The messages of its key that were leased with it, while it is the one whose turn it is."""
         self._asked: Callable[[QueueMessage], Coroutine[Any, Any, object]] | None = None
         """The verdict that the program has asked for, until it is awaited."""
         self._refusal: RaftmqError | None = None
@@ -194,6 +199,7 @@ class QueueMessage:
 
     async def _give_back(self) -> None:
         """Release the message, which the program has not seen: that counts as no delivery."""
+        self._leave_key()
         try:
             await self._worker._settler(self.partition).give_back(self.token)
         except BaseException as failure:
@@ -214,12 +220,30 @@ class QueueMessage:
         check_loop("the message", self.delivery.lease.loop)
         settler = self._worker._settler(self.partition)
         try:
+            if self._key_run is not None and kind is not SettleKind.RELEASE:
+                await self._key_run.until_acknowledged()
             result = await settler.settle(self.token, kind, delay_ms, reason, error, processed_key)
         except BaseException as failure:
             self._failed(failure)
             raise
-        self.settled()
+        if kind in (SettleKind.ACK, SettleKind.PARK):
+            self._closed()
+        else:
+            self.settled()
         return result
+
+    def _closed(self) -> None:
+        """The message is acknowledged or parked: its key goes on."""
+        run, self._key_run = self._key_run, None
+        self.settled()
+        if run is not None:
+            run.go_on()
+
+    def _leave_key(self) -> None:
+        """The message may come again: those of its key that wait behind it go back."""
+        run, self._key_run = self._key_run, None
+        if run is not None:
+            run.end()
 
     def _failed(self, failure: BaseException) -> None:
         """A verdict has failed. If it surely was not applied, the message is still this worker's."""
@@ -242,6 +266,7 @@ class QueueMessage:
     def settled(self) -> None:
         """Stop extending the lease: the message is settled, or another process will do that by its token in time."""
         self._refusal = None
+        self._leave_key()
         if not self.is_settled:
             self.is_settled = True
             self._worker._forget(self.delivery)
@@ -316,6 +341,7 @@ async def ack_and_publish(
     try:
         with sending(messages[0].topic, records, is_fixed=True):
             tokens = [message.token for message in messages]
+            await after_earlier_ones(messages)
             receipt = await settler.ack_and_publish(tokens, processed_keys, records, acks)
     except RaftmqError as error:
         for message in messages:
@@ -325,6 +351,13 @@ async def ack_and_publish(
     return receipt
 
 
+async def after_earlier_ones(messages: Sequence[QueueMessage]) -> None:
+    """Return when `messages` may be acknowledged: see `KeyRun.until_acknowledged`, and what it raises."""
+    for message in messages:
+        if message._key_run is not None:
+            await message._key_run.until_acknowledged()
+
+
 def _is_over(error: BaseException) -> bool:
     """Whether messages are this worker's no longer, or perhaps not, after a verdict that has failed with `error`."""
     return isinstance(error, LeaseExpired) or getattr(error, "outcome", None) is not Outcome.NOT_APPLIED
@@ -332,4 +365,4 @@ def _is_over(error: BaseException) -> bool:
 
 def _forget(messages: Sequence[QueueMessage]) -> None:
     for message in messages:
-        message.settled()
+        message._closed()

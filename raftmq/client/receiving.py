@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 from raftmq.client.connection import Load
 from raftmq.client.leases import Lease
 from raftmq.client.queue_message import QueueMessage
-from raftmq.client.retry import RetryCheck
+from raftmq.client.retry import RetryCheck, may_retry_read
 from raftmq.client.router import Router
-from raftmq.errors import RaftmqError, Unavailable, UnknownPartition
+from raftmq.errors import QueuePaused, RaftmqError, Unavailable, UnknownPartition
 from raftmq.v1 import queue_pb2
 
 if TYPE_CHECKING:
@@ -34,6 +34,12 @@ class WorkerSettings:
     max_bytes: int
     partitions: tuple[int, ...] | None
     unavailable_timeout_ms: int
+    key_run_max: int = 1
+
+
+def may_ask_again(error: RaftmqError) -> bool:
+    """Whether a call for messages is repeated after `error`."""
+    return may_retry_read(error) and not isinstance(error, QueuePaused)
 
 
 class ReceiveCalls:
@@ -60,6 +66,8 @@ class ReceiveCalls:
             attempt_id=f"{self._router.policy.rng.getrandbits(128):032x}",
         )
         request.max_wait.FromMilliseconds(wait_ms)
+        if settings.key_run_max > 1:
+            request.key_run_max = settings.key_run_max
         if settings.lease_ms is not None:
             request.lease.FromMilliseconds(settings.lease_ms)
         return request

@@ -27,7 +27,7 @@ CALL_TIMEOUT_MS = 10_000
 IN_FLIGHT_MAX = 2
 """Calls under way for a partition; meanwhile messages collect for the next call."""
 TOKENS_MAX = 1_000
-"""Most tokens in a call."""
+"""Most tokens in a call, but for those that have to go with the last one."""
 ERROR_BYTES_MAX, REASON_BYTES_MAX = 1024, 128
 """Most bytes of an error text, and of the reason for parking, that the broker accepts."""
 
@@ -95,6 +95,8 @@ class PendingSettle(NamedTuple):
     answer: SettleAnswer
     is_doubtful: bool = False
     """It may have been settled by a call that failed."""
+    is_joined: bool = False
+    """It goes in the same call as the one before it."""
 
 
 class Settler:
@@ -133,6 +135,11 @@ class Settler:
     def ack(self, token: bytes, answer: SettleAnswer) -> None:
         """Acknowledge a message, and tell `answer` what became of it: sooner than a future would, and for less."""
         self._pending.append(PendingSettle(_ACK, token, b"", answer))
+        self._wake()
+
+    def ack_together(self, acks: Sequence[tuple[bytes, SettleAnswer]]) -> None:
+        """As `ack`, for tokens that go in one call, in this order."""
+        self._pending += [PendingSettle(_ACK, token, b"", to, is_joined=at > 0) for at, (token, to) in enumerate(acks)]
         self._wake()
 
     async def extend(
@@ -240,7 +247,8 @@ class Settler:
         self._is_due = False
         while self._pending and len(self._calls) < IN_FLIGHT_MAX:
             options = self._pending[0].options
-            alike = [pending for pending in self._pending if pending.options == options][:TOKENS_MAX]
+            alike = [pending for pending in self._pending if pending.options == options]
+            del alike[next((at for at in range(TOKENS_MAX, len(alike)) if not alike[at].is_joined), len(alike)) :]
             self._remove(alike)
             call = asyncio.create_task(self._settle(options, alike), name="raftmq-queue-settle")
             self._calls.add(call)

@@ -21,7 +21,7 @@ from raftmq.client.commits import CommitMetadata, commit_outside, expect_offsets
 from raftmq.client.event_loop import Opened
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.membership import Partition
-from raftmq.client.queue_message import QueueMessage
+from raftmq.client.queue_message import QueueMessage, after_earlier_ones
 from raftmq.client.retry import with_outcome
 from raftmq.client.settling import Settler
 from raftmq.client.transaction_user import TransactionProducer, TransactionSettings, TransactionUser
@@ -200,6 +200,7 @@ class Transaction:
 
     async def _acknowledge(self, settler: Settler, messages: list[QueueMessage]) -> None:
         try:
+            await after_earlier_ones(messages)
             await settler.ack_in(self._user.transaction(), [message.token for message in messages])
         except BaseException as error:
             for message in messages:

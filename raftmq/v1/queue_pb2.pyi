@@ -321,7 +321,8 @@ class QueueGroupSettings(_message.Message):
     """
     late_acks: _builtins.bool
     """Ack counts after the lease has ended, too, unless the message is leased again at that moment: it is done then, whether it is
-    ready, delayed or parked; and one that is done already is no failure. Not in transactions, nor with AckAndPublish.
+    ready, delayed or parked; and one that is done already is no failure. Not in transactions, nor with AckAndPublish; with
+    QUEUE_ORDERING_KEY not before the earlier messages of its key.
     """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:

@@ -128,3 +128,16 @@ def test_delayed_messages_are_counted_so_before_anybody_has_received(queues: Que
     assert (counts.ready, counts.delayed, counts.unseen) == (1, 2, 0)
     queues.pass_time(6)
     assert (queues.counts().ready, queues.counts().delayed) == (3, 0)
+
+
+def test_a_late_acknowledgement_does_not_overtake_an_earlier_message_of_its_key(queues: Queues) -> None:
+    """Otherwise another worker would do the first after the second was done, and nobody the second after that."""
+    queues.declare(ordered_by_key=True, late_acks=True, lease_ms=1_000)
+    queues.send(0, 1, key=b"ann")
+    tokens = [message.token for message in queues.take(key_run_max=2)]
+    queues.pass_time(2)
+    again = queues.take(lease=milliseconds(60_000))
+    assert len(queues.ask("Ack", tokens=tokens).failures) == 2
+    queues.settle_all("Release", again)
+    assert not queues.ask("Ack", tokens=tokens).failures
+    assert queues.counts().done == 2

@@ -167,13 +167,20 @@ def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, n
         return Status.LEASE_EXPIRED
     if offset not in group.open:
         return Status.DUPLICATE
-    if not group.records.deliveries[offset]:
+    if not group.records.deliveries[offset] or _overtakes(group, offset):
         return Status.LEASE_EXPIRED
     if offset in group.parked.offsets:
         group.close_parked(offset, QueueCounter.ACKED)
     elif not group.close_idle(offset, QueueCounter.ACKED, now):
         return Status.LEASE_EXPIRED
     return _acked(group, offset, key, now)
+
+
+def _overtakes(group: QueueGroup, offset: int) -> bool:
+    """An earlier record of its key is open. That one would be worked on after this one, and this one never again."""
+    key = group.records.keys[offset] if group.is_ordered and group.settings.rules >= TIMED_RULES else 0
+    head = group.keys.head(key) if key else None
+    return head is not None and head < offset
 
 
 def _acked(group: QueueGroup, offset: int, key: bytes, now: Now) -> Status:

@@ -82,7 +82,7 @@ class QueueSettings:
     rules: int = 0
     """0: as before cluster version 6. RULES: one entry applies at most ``DUE_MAX`` changes by time alone, and a waiting
     record counts as scheduled only until its time has come. TIMED_RULES: also, the time of each record's first delivery
-    is kept. Grows within a version."""
+    is kept, and a late acknowledgement does not count before earlier records of its key. Grows within a version."""
     parks_expired: bool = False
     """Records that expire are parked instead of closed."""
     parks_overflowed: bool = False
