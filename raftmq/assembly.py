@@ -18,6 +18,7 @@ import structlog
 
 from raftmq.access.audit import client_address
 from raftmq.access.callers import NODE, Caller, CallerKind
+from raftmq.access.keys import Seeds
 from raftmq.access.permissions import Permissions
 from raftmq.access.producer_ids import ProducerOwners
 from raftmq.access.rules import Rules
@@ -240,6 +241,7 @@ class NodeCore(ReplicaEvents):
             security=security,
             plain_text_clients=plain_text_clients,
             tokens=_tokens(self._config),
+            seeds=Seeds(cluster.tls and cluster.tls.seed_file),
         )
         return assemble(
             self.view, self.operations, store, Forwarder(self._forward), facts, rng, self.coordinator, clock, copies,

@@ -102,8 +102,10 @@ class AuditLog:
             self._write(event)
 
     def login_failed(self, name: str, address: str) -> None:
-        """Note a wrong password for the user `name`, who need not exist."""
-        self.refused(AuditEvent(ANONYMOUS, "Access.Login", (f"user {name}",), "UNAUTHENTICATED", address))
+        """Note a wrong password for the user `name`, who need not exist; or a wrong signature, without a name if its
+        access key is unknown."""
+        resources = (f"user {name}",) if name else ()
+        self.refused(AuditEvent(ANONYMOUS, "Access.Login", resources, "UNAUTHENTICATED", address))
 
     def close(self) -> None:
         """Write what is waiting. Blocks."""

@@ -1,7 +1,8 @@
-"""Who is calling? The answer to passwords, session tokens and JSON web tokens, whatever protocol they arrive by.
+"""Who is calling? The answer to passwords, session tokens, JSON web tokens and access keys, whatever protocol they
+arrive by.
 
 A credential is checked when it is seen for the first time and then remembered, until it expires or users change: a call
-costs a look-up. No IO but that of `TokenVerifier`.
+costs a look-up. No IO but that of `TokenVerifier` and `Seeds`.
 """
 
 from __future__ import annotations
@@ -13,13 +14,14 @@ import hmac
 import secrets
 import time
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import NoReturn, Protocol
 
 from raftmq.access.callers import Caller
-from raftmq.access.guessing import GuessLimits
+from raftmq.access.guessing import GuessLimits, network_of
+from raftmq.access.keys import AccessKey, Seeds, UnknownKey
 from raftmq.access.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy, matches
 from raftmq.access.sessions import LIFETIME_S, PREFIX, Session, SessionKind, SessionSigner
 from raftmq.access.tokens import TokenVerifier
@@ -41,6 +43,8 @@ class UserDirectory(Protocol):
     def secret(self) -> bytes: ...
     @property
     def newest_version(self) -> int: ...
+    @property
+    def keys(self) -> Mapping[str, AccessKey]: ...
     def version(self, name: str) -> int: ...
     def has_ended(self, name: str, expires_s: int) -> bool: ...
     def verifier(self, name: str, mechanism: str) -> Verifier | None: ...
@@ -78,13 +82,16 @@ class Authenticator:
         cluster_id: str,
         tokens: TokenVerifier | None = None,
         clock: Callable[[], float] = time.time,
+        seeds: Seeds | None = None,
     ) -> None:
         """`users`: the newest that the node knows. `clock`: seconds since 1970."""
         self._users = users
         self.cluster_id = cluster_id
         self._tokens = tokens
         self._clock = clock
+        self.seeds = seeds or Seeds()
         self._limits = GuessLimits(time.monotonic)
+        self._key_limits = GuessLimits(time.monotonic)
         self.note_failure: Callable[[str, str], None] = lambda name, address: None
         """Called with the name for which a wrong password was given, and where it came from, for the audit log. The
         server sets it."""
@@ -185,6 +192,29 @@ class Authenticator:
                 self._failed(name, address)
         self._limits.succeeded(name, address)
         return Caller.user(name)
+
+    # -- access keys -------------------------------------------------------------------------------------------------
+
+    async def by_access_key(self, key_id: str, address: str, is_signed_by: Callable[[str], bool]) -> Caller:
+        """The user of an access key. `is_signed_by`: whether the request was signed by this secret. Raises UnknownKey,
+        Unauthenticated, Overloaded where too many signatures were wrong, and Unavailable.
+
+        Wrong signatures count as wrong passwords do, but for each key apart. They differ with each request, so a
+        program that goes on with one wrong secret looks like one that guesses, and must not lock out its neighbours.
+        """
+        key = self._users().keys.get(key_id)
+        secret = "" if key is None else await self.seeds.secret(key)
+        if key is None or key_id not in self._users().keys:
+            self.note_failure("", address)  # without the id, which may be a secret in the wrong place
+            raise UnknownKey("there is no access key of this id: it may have been withdrawn")
+        source = f"{key_id} {network_of(address)}"
+        self._key_limits.check(key_id, source)
+        if not is_signed_by(secret):
+            self._key_limits.failed(key_id, source)
+            self.note_failure(key.user, address)
+            raise Unauthenticated("the signature is not that of this request by the secret of this access key")
+        self._key_limits.succeeded(key_id, source)
+        return Caller.user(key.user, 0)
 
     # -- logins ------------------------------------------------------------------------------------------------------
 

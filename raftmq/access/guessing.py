@@ -16,6 +16,7 @@ import ipaddress
 import math
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
+from functools import lru_cache
 
 from raftmq.errors import Overloaded
 
@@ -89,6 +90,7 @@ class GuessLimits:
             self._known.popitem(last=False)
 
 
+@lru_cache(KEPT)
 def network_of(address: str) -> str:
     """What counts as one address: an IPv4 address, or the 64 bits of an IPv6 address that belong to one network, as a
     machine there has as many addresses as it likes. Any other text counts as it is."""

@@ -68,7 +68,7 @@ def assemble(
 ) -> CallDispatcher:
     """All methods of a node: for ``ClientServer``, and for what other nodes hand on."""
     host, cluster, around = view.host, view.cluster, around or Surroundings()
-    authenticator = Authenticator(lambda: cluster.image.users, cluster.cluster_id, around.tokens)
+    authenticator = Authenticator(lambda: cluster.image.users, cluster.cluster_id, around.tokens, seeds=around.seeds)
     admission = Admission(authorizer, is_closed=not around.is_open, rehearsal=around.rehearsal)
     calls = CallDispatcher(host, cluster, forwarder, rng, admission, authenticator)
     view.transactions = TransactionClient(view, calls)

@@ -1,5 +1,5 @@
-"""The service Access: logins, users with their passwords, and the rules for what users may do. The controller's leader
-decides about users and rules."""
+"""The service Access: logins, users with their passwords and access keys, and the rules for what users may do. The
+controller's leader decides about users and rules."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ import asyncio
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
+from operator import attrgetter
 from typing import Any
 
 from raftmq.access.authentication import Authenticator, SignedIn
+from raftmq.access.keys import new_key_id, secret_of
 from raftmq.access.rules import EVERYONE, Rule, all_rules, rule_from_proto, rule_to_proto
 from raftmq.access.scram import Verifier
 from raftmq.access.sessions import BY_CERTIFICATE, SessionKind
@@ -22,7 +24,16 @@ from raftmq.broker.view import MetadataView
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, Unauthenticated
 from raftmq.ids import CONTROLLER_GROUP
 from raftmq.metadata.access import add_rules, remove_rules
-from raftmq.metadata.users import SECRET_BYTES, delete_user, end_session, set_user
+from raftmq.metadata.users import (
+    SECRET_BYTES,
+    AccessKeyMade,
+    check_name,
+    delete_user,
+    end_session,
+    make_key,
+    set_user,
+    withdraw_key,
+)
 from raftmq.protobuf import from_message
 from raftmq.v1 import access_pb2, rules_pb2
 
@@ -55,6 +66,9 @@ class AccessService:
             "Access.SetUser": by_controller(self.set_user, name="user"),
             "Access.DeleteUser": by_controller(self.delete_user, name="user"),
             "Access.ListUsers": MethodHandler(self.list_users, reads=True),
+            "Access.CreateAccessKey": by_controller(self.create_key, user="user"),
+            "Access.DeleteAccessKey": by_controller(self.delete_key, key_id="access key"),
+            "Access.ListAccessKeys": MethodHandler(self.list_keys, reads=True),
             "Access.AddRules": MethodHandler(self.add_rules, reads=False, target=_rules_target),
             "Access.RemoveRules": MethodHandler(self.remove_rules, reads=False, target=_rules_target),
             "Access.ListRules": MethodHandler(self.list_rules, reads=True),
@@ -138,8 +152,38 @@ class AccessService:
         self, _request: access_pb2.ListUsersRequest, context: CallContext
     ) -> access_pb2.ListUsersResponse:
         await self._view.until_replayed(context)
-        users = [access_pb2.User(name=name) for name in sorted(self._view.cluster.image.users.by_name)]
+        users = [access_pb2.User(name=name) for name in self._view.cluster.image.users.names()]
         return access_pb2.ListUsersResponse(header=self._view.controller_header(), users=users)
+
+    # -- access keys -------------------------------------------------------------------------------------------------
+
+    async def create_key(
+        self, request: access_pb2.CreateAccessKeyRequest, context: CallContext
+    ) -> access_pb2.CreateAccessKeyResponse:
+        check_name(request.user, "user")
+        name, seed = await self._authenticator.seeds.for_new_keys()
+        key = AccessKeyMade(new_key_id(), request.user, name, int(time.time() * 1000))
+        await self._view.decide(lambda image: make_key(image, key), context)
+        return access_pb2.CreateAccessKeyResponse(
+            header=self._view.controller_header(),
+            key=_key_info(key, [name]),
+            secret=secret_of(seed, key.key_id, key.user),
+        )
+
+    async def delete_key(
+        self, request: access_pb2.DeleteAccessKeyRequest, context: CallContext
+    ) -> access_pb2.DeleteAccessKeyResponse:
+        await self._view.decide(lambda image: withdraw_key(image, request.key_id), context)
+        return access_pb2.DeleteAccessKeyResponse(header=self._view.controller_header())
+
+    async def list_keys(
+        self, request: access_pb2.ListAccessKeysRequest, context: CallContext
+    ) -> access_pb2.ListAccessKeysResponse:
+        await self._view.until_replayed(context)
+        seeds = list(await self._authenticator.seeds.by_name())
+        keys = (key for key in self._view.cluster.image.users.keys.values() if request.user in ("", key.user))
+        listed = [_key_info(key, seeds) for key in sorted(keys, key=attrgetter("user", "wall_ms", "key_id"))]
+        return access_pb2.ListAccessKeysResponse(header=self._view.controller_header(), keys=listed)
 
     # -- rules -------------------------------------------------------------------------------------------------------
 
@@ -173,6 +217,14 @@ class AccessService:
             are_enforced=authorizer is not None,
             administrators=() if authorizer is None else sorted(authorizer.permissions.administrators),
         )
+
+
+def _key_info(key: AccessKeyMade, seeds: Sequence[str]) -> access_pb2.AccessKey:
+    """`seeds`: the names of this node's, in their order."""
+    info = access_pb2.AccessKey(key_id=key.key_id, user=key.user)
+    info.seed = seeds.index(key.seed) + 1 if key.seed in seeds else 0
+    info.created_at.FromMilliseconds(key.wall_ms)
+    return info
 
 
 def _rules_of(request: rules_pb2.AddRulesRequest | rules_pb2.RemoveRulesRequest) -> list[Rule]:

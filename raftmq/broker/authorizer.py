@@ -35,6 +35,7 @@ from raftmq.errors import (
 )
 from raftmq.frozen import frozen
 from raftmq.metadata.image import MetadataImage
+from raftmq.v1.access_pb2 import CreateAccessKeyResponse
 
 T = TypeVar("T")
 EVERY_NAME = "*"
@@ -225,6 +226,10 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Access.SetUser": (Need(WRITE, CLUSTER, unless=_is_own_password),),
     "Access.DeleteUser": _ADMINISTER,
     "Access.ListUsers": _SEE_CLUSTER,
+    # Not even one's own: whoever has a certificate or a token for some time could stay for ever.
+    "Access.CreateAccessKey": _ADMINISTER,
+    "Access.DeleteAccessKey": _ADMINISTER,
+    "Access.ListAccessKeys": (Need(DESCRIBE, CLUSTER, unless=_is_about_caller),),
     "Monitoring.GetOverview": _SEE_CLUSTER,
     "Monitoring.GetHistory": _SEE_CLUSTER,
     "Monitoring.ListTopicActivity": SIGNED_IN,
@@ -387,15 +392,15 @@ class Authorizer:
         except RaftmqError as error:
             self._note_change(method, request, caller, error.reason)
             raise
-        self._note_change(method, request, caller, "OK")
+        self._note_change(method, request, caller, "OK", *_keys_changed(method, request, response))
         return response
 
-    def _note_change(self, method: str, request: Any, caller: Caller, outcome: str) -> None:
+    def _note_change(self, method: str, request: Any, caller: Caller, outcome: str, *more: str) -> None:
         if self.audit is None or (caller.kind is CallerKind.NODE and method not in self._of_access):
             return
         checks = self._checks[method] or ()
         resources = dict.fromkeys(_thing(need, name) for need, _, names in checks for _, name in names(request))
-        event = AuditEvent(caller, _short(method), tuple(resources), outcome)
+        event = AuditEvent(caller, _short(method), (*resources, *more), outcome)
         if outcome in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
             self.audit.refused(event)
         else:
@@ -494,6 +499,14 @@ def _changes(needs: tuple[Need, ...] | None) -> bool:
         need.operation in (CREATE, ALTER, DELETE) or (need.resource is CLUSTER and need.operation is WRITE)
         for need in needs or ()
     )
+
+
+def _keys_changed(method: str, request: Any, response: Any) -> tuple[str, ...]:
+    """For the audit log. `response`: a message, or its bytes."""
+    if method == full_name("Access.CreateAccessKey"):
+        key = (CreateAccessKeyResponse.FromString(response) if isinstance(response, bytes) else response).key
+        return f"user {key.user}", f"access key {key.key_id}"
+    return (f"access key {request.key_id}",) if method == full_name("Access.DeleteAccessKey") else ()
 
 
 def _thing(need: Need, name: str) -> str:

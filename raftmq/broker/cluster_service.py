@@ -12,6 +12,7 @@ from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from raftmq.access.keys import Seeds
 from raftmq.access.rules import rule_to_proto
 from raftmq.access.tokens import TokenVerifier
 from raftmq.broker.deadlines import CallContext
@@ -60,6 +61,8 @@ class Surroundings:
     """How this node's ports are secured."""
     plain_text_clients: Callable[[], Sequence[str]] = tuple
     """Hosts that have connected in plain text lately, while this node accepts both."""
+    seeds: Seeds | None = None
+    """Of access keys."""
     tokens: TokenVerifier | None = None
     """None: no other system's tokens are accepted."""
     slow_sync_ms: Callable[[], int] = lambda: 0

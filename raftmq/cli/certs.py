@@ -41,7 +41,8 @@ def _authority(folder: Folder) -> Authority:
 @app.command()
 @edge()
 def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_CONFIG) -> None:
-    """Make an authority for the cluster, and a certificate for each node and for you. What is there already stays.
+    """Make an authority for the cluster, a certificate for each node and for you, and the seed of access keys. What is
+    there already stays.
 
     The nodes use them once 'tls:' stands in the configuration file.
     """
@@ -60,8 +61,8 @@ def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_C
         )
     if len({node.host for node in folder.config.nodes}) > 1:
         output.notice(
-            f"Each host gets {folder.tls.ca.name} and the two files of its node. {folder.key.name} stays here: whoever "
-            "has it can make certificates for everybody"
+            f"Each host gets {folder.tls.ca.name}, {folder.tls.seed_file.name} and the two files of its node. "
+            f"{folder.key.name} stays here: whoever has it can make certificates for everybody"
         )
 
 

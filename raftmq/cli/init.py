@@ -138,8 +138,9 @@ def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
         output.notice(f"  {node.host}: raftmq serve --node {node.id}{option}")
     if layout.tls:
         output.notice(
-            "Each host also gets certs/ca.pem and the two files of its node. certs/ca.key stays here: whoever has "
-            "it can make certificates. certs/admin.pem is for raftmq's commands, and may do everything"
+            "Each host also gets certs/ca.pem, certs/access.seed and the two files of its node. certs/ca.key stays "
+            "here: whoever has it can make certificates. certs/admin.pem is for raftmq's commands, and may do "
+            "everything"
         )
         output.notice(PROGRAMS)
     else:

@@ -14,7 +14,7 @@ depends on the protocol, the record format and the errors, and on no code of the
 """
 
 from raftmq.client import blocking
-from raftmq.client.access_rules import AccessRule, AccessRules
+from raftmq.client.access_rules import AccessKey, AccessRule, AccessRules
 from raftmq.client.admin import NewTopic
 from raftmq.client.client import Client, connect
 from raftmq.client.connection import AddressMap
@@ -67,6 +67,7 @@ from raftmq.tls import Tls
 __all__ = [
     "CORRELATION_ID",
     "REPLY_TO",
+    "AccessKey",
     "AccessRule",
     "AccessRules",
     "AckReceipt",

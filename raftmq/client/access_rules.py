@@ -1,10 +1,10 @@
-"""Users with their passwords, and rules for what they may do."""
+"""Users with their passwords and access keys, and rules for what they may do."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from raftmq.access import roles
@@ -56,6 +56,20 @@ class AccessRules:
         rules = with_rules({}, [_to_rule(rule) for rule in self.rules])
         found = rights(rules, user, asked.resource, "" if resource == "cluster" else name)
         return bool(found & asked.allow)
+
+
+@dataclass(frozen=True, slots=True)
+class AccessKey:
+    """By which clients of SQS and SNS sign as `user`."""
+
+    key_id: str
+    user: str
+    created_ms: int
+    """Since 1970."""
+    seed: int
+    """Where its seed stands in the file of the node that answered, from 1. 0: that node cannot check the key."""
+    secret: str = field(default="", repr=False)
+    """Only of a key that was just made."""
 
 
 class RuleAdmin(ClientPart):
@@ -136,6 +150,10 @@ def _from_proto(rules: Iterable[rules_pb2.AccessRule]) -> tuple[AccessRule, ...]
     return tuple(from_rule(rule_from_proto(rule, "rules")) for rule in rules)
 
 
+def _key(key: access_pb2.AccessKey, secret: str = "") -> AccessKey:
+    return AccessKey(key.key_id, key.user, key.created_at.ToMilliseconds(), key.seed, secret)
+
+
 class Users(ClientPart):
     """Passwords do not leave this process: the cluster gets verifiers, which check a password, and do not tell it."""
 
@@ -167,12 +185,30 @@ class Users(ClientPart):
         await self._write(lambda node: node.access.SetUser, request, timeout_ms)
 
     async def delete(self, name: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
-        """Delete a user, whose sessions end. Raises NotFound."""
+        """Delete a user, whose sessions and access keys end. Raises NotFound."""
         request = checked(access_pb2.DeleteUserRequest)(name=name)
         await self._write(lambda node: node.access.DeleteUser, request, timeout_ms)
 
+    async def add_key(self, user: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> AccessKey:
+        """Make an access key for `user`, who needs no password. Nothing tells its secret a second time. Raises
+        PreconditionFailed if the user has ten, or the nodes have no seed."""
+        request = checked(access_pb2.CreateAccessKeyRequest)(user=user)
+        answer = await self._write(lambda node: node.access.CreateAccessKey, request, timeout_ms)
+        return _key(answer.key, answer.secret)
+
+    async def withdraw_key(self, key_id: str, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> None:
+        """End an access key, a moment later on nodes that are behind. Raises NotFound."""
+        request = checked(access_pb2.DeleteAccessKeyRequest)(key_id=key_id)
+        await self._write(lambda node: node.access.DeleteAccessKey, request, timeout_ms)
+
+    async def list_keys(self, user: str = "", *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[AccessKey, ...]:
+        """The access keys of `user`, or of all users, without secrets. Everybody may list their own."""
+        request = checked(access_pb2.ListAccessKeysRequest)(user=user)
+        answer = await self._read(lambda node: node.access.ListAccessKeys, request, timeout_ms)
+        return tuple(map(_key, answer.keys))
+
     async def list(self, *, timeout_ms: int = DEFAULT_TIMEOUT_MS) -> tuple[str, ...]:
-        """The names of all users, sorted."""
+        """The names of all users who have a password or an access key, sorted."""
         answer = await self._read(lambda node: node.access.ListUsers, access_pb2.ListUsersRequest(), timeout_ms)
         return tuple(user.name for user in answer.users)
 

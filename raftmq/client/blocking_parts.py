@@ -269,6 +269,9 @@ class BlockingUsers(_Part[Users]):
     add = waited(Users.add)
     set_password = waited(Users.set_password)
     delete = waited(Users.delete)
+    add_key = waited(Users.add_key)
+    withdraw_key = waited(Users.withdraw_key)
+    list_keys = waited(Users.list_keys)
     list = waited(Users.list)
     who_am_i = waited(Users.who_am_i)
 

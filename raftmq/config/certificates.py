@@ -3,6 +3,7 @@
 ca.pem        authorities that are trusted: goes to all nodes and clients
 ca.key        signs certificates: stays where it was made, and goes to no node
 node-1.pem    certificate of node 1: goes to that node alone, with node-1.key
+access.seed   the secrets of access keys follow from it: goes to all nodes, and to nobody else
 admin.pem     a client's key, certificate and authorities in one file; commands use this file by themselves
 """
 
@@ -13,6 +14,7 @@ import os
 import stat
 from pathlib import Path
 
+from raftmq.access.keys import new_seed
 from raftmq.config.models import ADMIN_FILE, ClusterConfig, Permissions, Tls
 from raftmq.config.reading import load
 from raftmq.frozen import frozen
@@ -81,6 +83,9 @@ def make(folder: Folder, days: int = CERTIFICATE_DAYS) -> list[Path]:
         write(folder.tls.ca, authority.certificate)
         write(folder.key, authority.key, secret=True)
         written += [folder.tls.ca, folder.key]
+    if not folder.tls.seed_file.exists():
+        write(folder.tls.seed_file, new_seed(), secret=True)
+        written.append(folder.tls.seed_file)
     return written + folder.issue(folder.authority(), days=days, replace=False)
 
 

@@ -174,6 +174,14 @@ class Tls(Model):
     key: PathText = Path("certs/node-{id}.key")
     client_certificates: bool = True
     allow_plain_text: bool = False
+    access_seed: Annotated[Path, Field(strict=False), AfterValidator(_beside_the_file), PlainSerializer(str)] | None = (
+        None
+    )
+
+    @property
+    def seed_file(self) -> Path:
+        """From which the secrets of access keys follow."""
+        return self.access_seed or self.ca.with_name("access.seed")
 
     def files(self, node_id: int) -> NodeFiles:
         certificate, key = (Path(str(path).replace("{id}", str(node_id))) for path in (self.certificate, self.key))

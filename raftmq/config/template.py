@@ -167,6 +167,7 @@ def _access(layout: Layout) -> str:
   # ca: certs/ca.pem                 # authorities whose certificates are accepted
   # certificate: certs/node-{{id}}.pem # {{id}} is the node's
   # key: certs/node-{{id}}.key
+  # access_seed: certs/access.seed   # the same at all nodes: the secrets of access keys follow from it
   # client_certificates: true        # false: clients need none; see `permissions` for who may then do what
   # allow_plain_text: false          # true: beside TLS, while a running cluster moves to it
 

@@ -26,7 +26,7 @@ from raftmq.metadata.exchanges import BindingAdded, ExchangeDeclared, ExchangeEv
 from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.metadata.quota import QuotaEvent
-from raftmq.metadata.users import SessionEnded, UserEvent
+from raftmq.metadata.users import KeyEvent, SessionEnded, UserEvent
 from raftmq.records.state import TopicKind
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 
@@ -80,6 +80,8 @@ def needed_for(event: Event) -> int:
         return AMQP
     if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
         return 2
+    if isinstance(event, KeyEvent):
+        return SQS
     if isinstance(event, SessionEnded):
         return LOGOUTS
     if isinstance(event, UserEvent | RulesSet):

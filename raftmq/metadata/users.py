@@ -1,8 +1,8 @@
-"""Users who sign in with a password: events, image and decisions. Pure.
+"""Users who sign in with a password, and their access keys: events, image and decisions. Pure.
 
 The metadata holds verifiers, from which no password can be read, and the secret by which nodes sign sessions. Neither
 appears in a ``repr``, so that no log line, error or trace shows them. They are in the controller's log, and so in
-backups.
+backups. Of an access key it holds nothing secret: see ``raftmq.access.keys``.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ if TYPE_CHECKING:
     from raftmq.metadata.image import MetadataImage
 
 USERS_MAX = 10_000
+KEYS_MAX = 20_000
+KEYS_OF_USER_MAX = 10
 SECRET_BYTES = 32
 ITERATIONS_MAX = 65_536
 """A node computes so many where a program sends a password instead of a proof."""
@@ -48,6 +50,8 @@ class UserSet:
 
 @frozen
 class UserDeleted:
+    """The password and all access keys of the user are gone."""
+
     name: str
 
 
@@ -67,7 +71,24 @@ class SessionEnded:
     now_s: int
 
 
-UserEvent = UserSet | UserDeleted | ClusterSecretSet | SessionEnded
+@frozen
+class AccessKeyMade:
+    """The image keeps this event as the key's record. Its user need not have a password."""
+
+    key_id: str
+    user: str
+    seed: str
+    """The name of the seed from which its secret follows."""
+    wall_ms: int
+
+
+@frozen
+class AccessKeyWithdrawn:
+    key_id: str
+
+
+KeyEvent = AccessKeyMade | AccessKeyWithdrawn
+UserEvent = UserSet | UserDeleted | ClusterSecretSet | SessionEnded | KeyEvent
 
 
 @frozen
@@ -81,6 +102,16 @@ class Users:
     """Empty: it was not needed yet."""
     ended: Mapping[str, tuple[int, ...]] = field(default_factory=lambda: MappingProxyType({}))
     """When the sessions would have expired that their users have ended, ascending, by user."""
+    keys: Mapping[str, AccessKeyMade] = field(default_factory=lambda: MappingProxyType({}))
+    """By id."""
+
+    def names(self) -> list[str]:
+        """Of all who have a password or an access key, sorted."""
+        return sorted({*self.by_name, *(key.user for key in self.keys.values())})
+
+    def keys_of(self, name: str) -> list[str]:
+        """The ids of a user's access keys, sorted."""
+        return sorted(key.key_id for key in self.keys.values() if key.user == name)
 
     def version(self, name: str) -> int:
         """0 if there is no such user."""
@@ -103,7 +134,8 @@ class Users:
             for _, user in sorted(self.by_name.items())
             for verifier in user.verifiers
         ]
-        return sorted(self.by_name.items()), keys, self.newest_version, self.secret, sorted(self.ended.items())
+        older = sorted(self.by_name.items()), keys, self.newest_version, self.secret, sorted(self.ended.items())
+        return *older, *sorted(self.keys.items())
 
 
 NO_USERS = Users()
@@ -117,7 +149,11 @@ def replay_user(users: Users, event: UserEvent) -> Users:
             newest = max(users.newest_version, event.version)
             return replace(users, by_name=with_changes(users.by_name, {event.name: event}), newest_version=newest)
         case UserDeleted(name):
-            return replace(users, by_name=without(users.by_name, [name]))
+            return replace(users, by_name=without(users.by_name, [name]), keys=without(users.keys, users.keys_of(name)))
+        case AccessKeyMade():
+            return replace(users, keys=with_changes(users.keys, {event.key_id: event}))
+        case AccessKeyWithdrawn(key_id):
+            return replace(users, keys=without(users.keys, [key_id]))
         case ClusterSecretSet(secret):
             return replace(users, secret=users.secret or secret)
         case SessionEnded(name, expires_s, now_s):
@@ -134,14 +170,13 @@ def set_user(
     Raises InvalidArgument, which names the field of ``raftmq.v1.SetUserRequest``, AlreadyExists, NotFound, and
     PreconditionFailed if there are `USERS_MAX` users.
     """
-    if not _NAME.fullmatch(name):
-        raise InvalidArgument("a user's name has 1 to 128 of a-z, A-Z, 0-9 and '._@+-'", field="name")
+    check_name(name, "name")
     _check(verifiers)
     known = image.users.by_name.get(name)
     if known is not None and known.verifiers == verifiers:
         return []  # salts are random: this is the same request once more
     if is_known and known is None:
-        raise NotFound(f"there is no user {name}", field="name")
+        raise NotFound(f"there is no user {name} with a password", field="name")
     if not is_known and known is not None:
         raise AlreadyExists(f"there is a user {name} already", field="name")
     if known is None and len(image.users.by_name) >= USERS_MAX:
@@ -151,9 +186,28 @@ def set_user(
 
 def delete_user(image: MetadataImage, name: str) -> Sequence[UserEvent]:
     """Raises NotFound."""
-    if name not in image.users.by_name:
+    if name not in image.users.by_name and not image.users.keys_of(name):
         raise NotFound(f"there is no user {name[:128]!r}", field="name")
     return [UserDeleted(name)]
+
+
+def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
+    """`key`: with a random id. Raises InvalidArgument, and PreconditionFailed if there are too many."""
+    check_name(key.user, "user")
+    if key.key_id in image.users.keys:
+        return []  # ids are random: this is the same request once more
+    if len(image.users.keys_of(key.user)) >= KEYS_OF_USER_MAX:
+        raise PreconditionFailed(f"{key.user} has {KEYS_OF_USER_MAX} access keys: withdraw one first", field="user")
+    if len(image.users.keys) >= KEYS_MAX:
+        raise PreconditionFailed(f"there are {KEYS_MAX} access keys: withdraw some first", field="user")
+    return [key]
+
+
+def withdraw_key(image: MetadataImage, key_id: str) -> Sequence[UserEvent]:
+    """Raises NotFound, which does not repeat the id: somebody may have given the secret in its place."""
+    if key_id not in image.users.keys:
+        raise NotFound("there is no access key of this id", field="key_id")
+    return [AccessKeyWithdrawn(key_id)]
 
 
 def end_session(image: MetadataImage, name: str, expires_s: int, now_s: int) -> Sequence[UserEvent]:
@@ -163,6 +217,12 @@ def end_session(image: MetadataImage, name: str, expires_s: int, now_s: int) -> 
 
 def set_secret(image: MetadataImage, secret: bytes) -> Sequence[UserEvent]:
     return [] if image.users.secret else [ClusterSecretSet(secret)]
+
+
+def check_name(name: str, where: str) -> None:
+    """Raises InvalidArgument, which names the field `where`."""
+    if not _NAME.fullmatch(name):
+        raise InvalidArgument("a user's name has 1 to 128 of a-z, A-Z, 0-9 and '._@+-'", field=where)
 
 
 def _check(verifiers: Sequence[Verifier]) -> None:

@@ -15,6 +15,13 @@ ADVICE = {
     "every user of this machine can read the key of this node": (
         "whoever has it can pose as this node: 'chmod o= FILE', and if others may have read it, 'raftmq certs renew'"
     ),
+    "every user of this machine can read the seed of access keys": (
+        "with it anybody can sign by any key: 'chmod o= FILE', and if others may have read it, replace the seed"
+    ),
+    "the seed of an access key is missing": (
+        "this node refuses the key. Copy the file from a node that has the seed, and let this node's user read it; if "
+        "the seed was given up, 'raftmq user withdraw-key ID'"
+    ),
     "keys of an issuer cannot be read": (
         "its tokens are checked by the keys that were read last; without any, they are refused. Look at 'keys' of this "
         "issuer in cluster.yml, and whether the node reaches that address"

@@ -72,6 +72,21 @@ class AccessStub:
                 request_serializer=raftmq_dot_v1_dot_access__pb2.ListUsersRequest.SerializeToString,
                 response_deserializer=raftmq_dot_v1_dot_access__pb2.ListUsersResponse.FromString,
                 _registered_method=True)
+        self.CreateAccessKey = channel.unary_unary(
+                '/raftmq.v1.Access/CreateAccessKey',
+                request_serializer=raftmq_dot_v1_dot_access__pb2.CreateAccessKeyRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_access__pb2.CreateAccessKeyResponse.FromString,
+                _registered_method=True)
+        self.DeleteAccessKey = channel.unary_unary(
+                '/raftmq.v1.Access/DeleteAccessKey',
+                request_serializer=raftmq_dot_v1_dot_access__pb2.DeleteAccessKeyRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_access__pb2.DeleteAccessKeyResponse.FromString,
+                _registered_method=True)
+        self.ListAccessKeys = channel.unary_unary(
+                '/raftmq.v1.Access/ListAccessKeys',
+                request_serializer=raftmq_dot_v1_dot_access__pb2.ListAccessKeysRequest.SerializeToString,
+                response_deserializer=raftmq_dot_v1_dot_access__pb2.ListAccessKeysResponse.FromString,
+                _registered_method=True)
         self.AddRules = channel.unary_unary(
                 '/raftmq.v1.Access/AddRules',
                 request_serializer=raftmq_dot_v1_dot_rules__pb2.AddRulesRequest.SerializeToString,
@@ -132,14 +147,36 @@ class AccessServicer:
         raise NotImplementedError('Method not implemented!')
 
     def DeleteUser(self, request, context):
-        """The sessions of the user end.
+        """The sessions and the access keys of the user end.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListUsers(self, request, context):
-        """As the asked node knows them.
+        """All who have a password or an access key, as the asked node knows them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CreateAccessKey(self, request, context):
+        """A key by which clients of SQS and SNS sign as a user, who needs no password for it. Its secret is in this answer, and in
+        no other. A call that is repeated makes another key. Needs cluster version 12.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteAccessKey(self, request, context):
+        """Within moments no node accepts it any more, and requests that wait end.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListAccessKeys(self, request, context):
+        """As the asked node knows them. Everybody may list their own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -198,6 +235,21 @@ def add_AccessServicer_to_server(servicer, server):
                     servicer.ListUsers,
                     request_deserializer=raftmq_dot_v1_dot_access__pb2.ListUsersRequest.FromString,
                     response_serializer=raftmq_dot_v1_dot_access__pb2.ListUsersResponse.SerializeToString,
+            ),
+            'CreateAccessKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.CreateAccessKey,
+                    request_deserializer=raftmq_dot_v1_dot_access__pb2.CreateAccessKeyRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_access__pb2.CreateAccessKeyResponse.SerializeToString,
+            ),
+            'DeleteAccessKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteAccessKey,
+                    request_deserializer=raftmq_dot_v1_dot_access__pb2.DeleteAccessKeyRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_access__pb2.DeleteAccessKeyResponse.SerializeToString,
+            ),
+            'ListAccessKeys': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListAccessKeys,
+                    request_deserializer=raftmq_dot_v1_dot_access__pb2.ListAccessKeysRequest.FromString,
+                    response_serializer=raftmq_dot_v1_dot_access__pb2.ListAccessKeysResponse.SerializeToString,
             ),
             'AddRules': grpc.unary_unary_rpc_method_handler(
                     servicer.AddRules,
@@ -384,6 +436,87 @@ class Access:
             '/raftmq.v1.Access/ListUsers',
             raftmq_dot_v1_dot_access__pb2.ListUsersRequest.SerializeToString,
             raftmq_dot_v1_dot_access__pb2.ListUsersResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CreateAccessKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Access/CreateAccessKey',
+            raftmq_dot_v1_dot_access__pb2.CreateAccessKeyRequest.SerializeToString,
+            raftmq_dot_v1_dot_access__pb2.CreateAccessKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteAccessKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Access/DeleteAccessKey',
+            raftmq_dot_v1_dot_access__pb2.DeleteAccessKeyRequest.SerializeToString,
+            raftmq_dot_v1_dot_access__pb2.DeleteAccessKeyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListAccessKeys(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftmq.v1.Access/ListAccessKeys',
+            raftmq_dot_v1_dot_access__pb2.ListAccessKeysRequest.SerializeToString,
+            raftmq_dot_v1_dot_access__pb2.ListAccessKeysResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -56,9 +56,17 @@ class AccessStub:
     anew, as for any other call.
     """
     DeleteUser: _grpc.UnaryUnaryMultiCallable[_access_pb2.DeleteUserRequest, _access_pb2.DeleteUserResponse]
-    """The sessions of the user end."""
+    """The sessions and the access keys of the user end."""
     ListUsers: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListUsersRequest, _access_pb2.ListUsersResponse]
-    """As the asked node knows them."""
+    """All who have a password or an access key, as the asked node knows them."""
+    CreateAccessKey: _grpc.UnaryUnaryMultiCallable[_access_pb2.CreateAccessKeyRequest, _access_pb2.CreateAccessKeyResponse]
+    """A key by which clients of SQS and SNS sign as a user, who needs no password for it. Its secret is in this answer, and in
+    no other. A call that is repeated makes another key. Needs cluster version 12.
+    """
+    DeleteAccessKey: _grpc.UnaryUnaryMultiCallable[_access_pb2.DeleteAccessKeyRequest, _access_pb2.DeleteAccessKeyResponse]
+    """Within moments no node accepts it any more, and requests that wait end."""
+    ListAccessKeys: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListAccessKeysRequest, _access_pb2.ListAccessKeysResponse]
+    """As the asked node knows them. Everybody may list their own."""
     AddRules: _grpc.UnaryUnaryMultiCallable[_rules_pb2.AddRulesRequest, _rules_pb2.AddRulesResponse]
     """The controller's leader decides, and any node takes the call. The rules hold on all nodes within moments."""
     RemoveRules: _grpc.UnaryUnaryMultiCallable[_rules_pb2.RemoveRulesRequest, _rules_pb2.RemoveRulesResponse]
@@ -93,9 +101,17 @@ class AccessAsyncStub(AccessStub):
     anew, as for any other call.
     """
     DeleteUser: _aio.UnaryUnaryMultiCallable[_access_pb2.DeleteUserRequest, _access_pb2.DeleteUserResponse]  # type: ignore[assignment]
-    """The sessions of the user end."""
+    """The sessions and the access keys of the user end."""
     ListUsers: _aio.UnaryUnaryMultiCallable[_access_pb2.ListUsersRequest, _access_pb2.ListUsersResponse]  # type: ignore[assignment]
-    """As the asked node knows them."""
+    """All who have a password or an access key, as the asked node knows them."""
+    CreateAccessKey: _aio.UnaryUnaryMultiCallable[_access_pb2.CreateAccessKeyRequest, _access_pb2.CreateAccessKeyResponse]  # type: ignore[assignment]
+    """A key by which clients of SQS and SNS sign as a user, who needs no password for it. Its secret is in this answer, and in
+    no other. A call that is repeated makes another key. Needs cluster version 12.
+    """
+    DeleteAccessKey: _aio.UnaryUnaryMultiCallable[_access_pb2.DeleteAccessKeyRequest, _access_pb2.DeleteAccessKeyResponse]  # type: ignore[assignment]
+    """Within moments no node accepts it any more, and requests that wait end."""
+    ListAccessKeys: _aio.UnaryUnaryMultiCallable[_access_pb2.ListAccessKeysRequest, _access_pb2.ListAccessKeysResponse]  # type: ignore[assignment]
+    """As the asked node knows them. Everybody may list their own."""
     AddRules: _aio.UnaryUnaryMultiCallable[_rules_pb2.AddRulesRequest, _rules_pb2.AddRulesResponse]  # type: ignore[assignment]
     """The controller's leader decides, and any node takes the call. The rules hold on all nodes within moments."""
     RemoveRules: _aio.UnaryUnaryMultiCallable[_rules_pb2.RemoveRulesRequest, _rules_pb2.RemoveRulesResponse]  # type: ignore[assignment]
@@ -157,7 +173,7 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.DeleteUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.DeleteUserResponse, _abc.Awaitable[_access_pb2.DeleteUserResponse]]:
-        """The sessions of the user end."""
+        """The sessions and the access keys of the user end."""
 
     @_abc_1.abstractmethod
     def ListUsers(
@@ -165,7 +181,33 @@ class AccessServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.ListUsersRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.ListUsersResponse, _abc.Awaitable[_access_pb2.ListUsersResponse]]:
-        """As the asked node knows them."""
+        """All who have a password or an access key, as the asked node knows them."""
+
+    @_abc_1.abstractmethod
+    def CreateAccessKey(
+        self,
+        request: _access_pb2.CreateAccessKeyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_access_pb2.CreateAccessKeyResponse, _abc.Awaitable[_access_pb2.CreateAccessKeyResponse]]:
+        """A key by which clients of SQS and SNS sign as a user, who needs no password for it. Its secret is in this answer, and in
+        no other. A call that is repeated makes another key. Needs cluster version 12.
+        """
+
+    @_abc_1.abstractmethod
+    def DeleteAccessKey(
+        self,
+        request: _access_pb2.DeleteAccessKeyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_access_pb2.DeleteAccessKeyResponse, _abc.Awaitable[_access_pb2.DeleteAccessKeyResponse]]:
+        """Within moments no node accepts it any more, and requests that wait end."""
+
+    @_abc_1.abstractmethod
+    def ListAccessKeys(
+        self,
+        request: _access_pb2.ListAccessKeysRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_access_pb2.ListAccessKeysResponse, _abc.Awaitable[_access_pb2.ListAccessKeysResponse]]:
+        """As the asked node knows them. Everybody may list their own."""
 
     @_abc_1.abstractmethod
     def AddRules(

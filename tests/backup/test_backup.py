@@ -16,7 +16,7 @@ from raftmq.controller.formation import Formation
 from raftmq.errors import NotReady
 from raftmq.ids import CONTROLLER_GROUP, GroupId, NodeId, PartitionId
 from raftmq.metadata.events import PartitionAssigned, PartitionsAdded, TopicDeleted
-from raftmq.metadata.users import ClusterSecretSet, UserSet
+from raftmq.metadata.users import AccessKeyMade, ClusterSecretSet, UserSet
 from raftmq.replica.append import Ack
 from raftmq.replica.log_maintenance import Retention
 from tests.backup.cluster import (
@@ -156,9 +156,10 @@ async def test_users_are_in_a_backup_which_only_its_owner_may_read(tmp_path: Pat
     user = UserSet("billing", 1, (Verifier("SCRAM-SHA-256", b"salt", 4096, b"stored", b"server"),))
     source.metadata.add(ClusterSecretSet(b"secret"))
     source.metadata.add(user)
+    source.metadata.add(key := AccessKeyMade("RMQK1", "billing", "seed", 1))
     await back_up(source, tmp_path / "b")
     users = plan_restore(open_backup(tmp_path / "b"), config(1, 2, 3), RESTORE_ID).image.users
-    assert (users.secret, users.by_name) == (b"secret", {"billing": user})
+    assert (users.secret, users.by_name, users.keys) == (b"secret", {"billing": user}, {"RMQK1": key})
     written = [tmp_path / "b", *(tmp_path / "b").rglob("*")]
     assert {path.stat().st_mode & 0o777 for path in written if path.is_dir()} == {0o700}
     assert {path.stat().st_mode & 0o777 for path in written if path.is_file()} == {0o600}

@@ -30,6 +30,7 @@ LEVELS = {
     11: "Transactions: BeginTransaction EndTransaction Enlist ListTransactions DescribeTransaction AbortTransaction",
     12: "Admin: CreateTopics; Queue: Purge ListTemporaryQueues; Plans: MakePlan ApplyPlan; "
     "Monitoring: ScanPartition FindKey ListConcerns CountDeadLetters ListMessages DescribeSettings",
+    13: "Access: CreateAccessKey DeleteAccessKey ListAccessKeys",
 }
 """What each level brought. Rows of levels that were released stay as they are."""
 

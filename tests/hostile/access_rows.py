@@ -36,6 +36,16 @@ def access_rows() -> Iterator[Row]:
     yield row(f"{ACCESS}/Logout", "no token", access_pb2.LogoutRequest(), "INVALID_ARGUMENT", "token")
     yield row(f"{ACCESS}/DeleteUser", "no name", access_pb2.DeleteUserRequest(), "INVALID_ARGUMENT", "name")
     yield row(f"{ACCESS}/DeleteUser", "nobody", access_pb2.DeleteUserRequest(name="nobody"), "NOT_FOUND", "name")
+    yield from _keys()
+
+
+def _keys() -> Iterator[Row]:
+    create, delete = access_pb2.CreateAccessKeyRequest, access_pb2.DeleteAccessKeyRequest
+    for what, name in {"nobody": "", "everybody": "*", "a mebibyte": "x" * 2**20}.items():
+        yield row(f"{ACCESS}/CreateAccessKey", what, create(user=name), "INVALID_ARGUMENT", "user")
+    yield row(f"{ACCESS}/CreateAccessKey", "an open cluster", create(user="u"), "PRECONDITION_FAILED", "")
+    yield row(f"{ACCESS}/DeleteAccessKey", "no id", delete(), "INVALID_ARGUMENT", "key_id")
+    yield row(f"{ACCESS}/DeleteAccessKey", "a mebibyte", delete(key_id="x" * 2**20), "NOT_FOUND", "key_id")
 
 
 def _logins() -> Iterator[Row]:
