@@ -129,7 +129,7 @@ class DeadLetterRoutes:
                 original = envelope_of(letter.record, declared.name)
                 envelope, keys = dead(original, declared.name, _REASONS.get(letter.reason, REJECTED), exchange, key)
                 route = self._routes.at_once(envelope, keys) or await self._routes.surely(envelope, keys)
-                if route.fills_memory and self._parts.is_memory_full:
+                if route.refusal or (route.fills_memory and self._parts.is_memory_full):
                     break
                 outcomes.append(asyncio.get_running_loop().create_future())
                 self._put(route, envelope, letter.record.value, Receipt(partial(_tell, outcomes[-1])))

@@ -196,6 +196,9 @@ class Publishing:
         if route.is_internal:
             self._connection.reserve(-size)
             raise Refusal(Code.ACCESS_REFUSED, f"cannot publish to internal {thing('exchange', envelope.exchange)}")
+        if route.refusal:
+            self._connection.reserve(-size)
+            raise Refusal(Code.PRECONDITION_FAILED, route.refusal)
         self._connection.send_on(size)
         receipt = Receipt(self._on_receipt, size)
         self._progress.begun += 1

@@ -31,6 +31,8 @@ class Route:
     may_delay: bool = False
     fills_memory: bool = False
     """A queue of this node is among them."""
+    refusal: str = ""
+    """As ``exchanges.Route`` has it."""
 
     def delay_ms(self, envelope: Envelope) -> int:
         asked = envelope.headers.get("x-delay") if self.may_delay else 0
@@ -117,6 +119,8 @@ class Routes:
         reached = [topic if (place := place_of(topic)) is None else place[1] for topic in found.topics]
         by_headers = any(exchanges[step.exchange].kind is ExchangeKind.HEADERS for step in found.steps)
         declared = exchange_of(exchanges[name])
+        if found.refusal:
+            return Route((), refusal=found.refusal), by_headers
         return self._to(reached, is_internal=declared.internal, may_delay=declared.type == DELAYED), by_headers
 
     def _to(self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False) -> Route:

@@ -80,6 +80,10 @@ def _is_gentle(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
     return not request.force
 
 
+def _relabels(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+    return bool(request.HasField("replaced_label"))
+
+
 def _has_no_groups(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
     return not request.queue_groups
 
@@ -165,7 +169,10 @@ NEEDS: Mapping[str, tuple[Need, ...] | None] = {
     "Cluster.Balance": _OPERATE,
     "Cluster.Recover": _OPERATE,
     "Cluster.CancelOperation": _OPERATE,
-    "Exchanges.DeclareExchange": (Need(CREATE, EXCHANGE, "name"), _exchange(WRITE, "alternate_exchange")),
+    "Exchanges.DeclareExchange": (
+        Need(CREATE, EXCHANGE, "name", unless=_relabels), _exchange(WRITE, "alternate_exchange"),
+        Need(ALTER, EXCHANGE, "name", UnknownExchange, lambda *asked: not _relabels(*asked)),
+    ),
     # By force, it is taken out of any other exchange that leads to it.
     "Exchanges.DeleteExchange": (_exchange(DELETE, "name"), Need(ALTER, EXCHANGE, EVERY_NAME, unless=_is_gentle)),
     "Exchanges.Bind": (_exchange(ALTER), _topic(WRITE, "binding.topic"), _exchange(WRITE, "binding.exchange")),

@@ -34,8 +34,8 @@ from raftmq.errors import (
 from raftmq.exchanges import Route, Router, Step
 from raftmq.ids import CONTROLLER_GROUP
 from raftmq.metadata import exchanges as decisions
-from raftmq.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_routing_key
-from raftmq.metadata.features import AMQP
+from raftmq.metadata.exchanges import SNS, Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_routing_key
+from raftmq.metadata.features import AMQP, SQS
 from raftmq.metadata.image import MetadataImage, TopicRecord
 from raftmq.records.batch import (
     HEADER_NAME_BYTES_MAX,
@@ -137,7 +137,8 @@ class PublishMethod:
     async def route(
         self, request: exchanges_pb2.PublishRequest | exchanges_pb2.TraceRouteRequest, context: CallContext
     ) -> tuple[Route, int]:
-        """Where `request` goes, and the version of the metadata that says so. Raises UnknownExchange, NotReady."""
+        """Where `request` goes, and the version of the metadata that says so. Raises UnknownExchange, NotReady,
+        and PreconditionFailed where it would come to a subscription that is for SNS's publishers alone."""
         expect_named(request, exchange="exchange")
         check_routing_key(request.routing_key, "routing_key")
         _check_headers(request.headers)
@@ -151,12 +152,14 @@ class PublishMethod:
             if image.exchanges is not self._router.exchanges:
                 self._router = Router(image.exchanges, self._router)
             try:
-                return self._router.route(request.exchange, request.routing_key, headers), image.version
+                route = self._router.route(request.exchange, request.routing_key, headers)
             except UnknownExchange as error:
                 # It may have been declared through another node a moment ago.
                 if self._view.host.leads(CONTROLLER_GROUP):
                     raise
                 await patience.wait_after(error, UNKNOWN_NAME_WAIT_MS)
+            else:
+                return route.unless_refused(), image.version
 
     async def _until_version(self, version: int, context: CallContext) -> None:
         patience = self._calls.patience(context)
@@ -280,8 +283,16 @@ class ExchangeService:
         self._publishing = publishing
 
     def entries(self) -> dict[str, MethodHandler]:
-        declare = by_controller(self.declare_exchange, name="exchange")
-        bind = by_controller(self.bind, exchange="exchange")
+        declare = self._view.understood(
+            by_controller(self.declare_exchange, name="exchange"),
+            SQS,
+            lambda request: request.HasField("replaced_label") or request.label.startswith(SNS),
+        )
+        bind = self._view.understood(
+            by_controller(self.bind, exchange="exchange"),
+            SQS,
+            lambda request: request.HasField("replaced") or request.binding.label.startswith(SNS),
+        )
         return {
             "Exchanges.DeclareExchange": self._view.understood(declare, AMQP, lambda request: request.label),
             "Exchanges.DeleteExchange": by_controller(self.delete_exchange, name="exchange"),
@@ -295,12 +306,13 @@ class ExchangeService:
     async def declare_exchange(
         self, request: exchanges_pb2.DeclareExchangeRequest, context: CallContext
     ) -> exchanges_pb2.DeclareExchangeResponse:
-        exchange = decisions.ExchangeDeclared(
-            request.name, _kind_of(request), request.alternate_exchange, request.label
-        )
-        image = await self._decide(
-            lambda image: decisions.declare_exchange(image, exchange), context, validate_only=request.validate_only
-        )
+        name, label = request.name, request.label
+        if request.HasField("replaced_label"):
+            decide = partial(decisions.relabel_exchange, name=name, before=request.replaced_label, label=label)
+        else:
+            wanted = decisions.ExchangeDeclared(name, _kind_of(request), request.alternate_exchange, label)
+            decide = partial(decisions.declare_exchange, wanted=wanted)
+        image = await self._decide(decide, context, validate_only=request.validate_only)
         return self._changed(exchanges_pb2.DeclareExchangeResponse, image, request.name, brief=request.brief)
 
     async def delete_exchange(
@@ -314,10 +326,11 @@ class ExchangeService:
         return exchanges_pb2.DeleteExchangeResponse(header=header, metadata_version=image.version)
 
     async def bind(self, request: exchanges_pb2.BindRequest, context: CallContext) -> exchanges_pb2.BindResponse:
-        binding = _binding_of(request.binding)
-        image = await self._decide(
-            lambda image: decisions.bind(image, request.exchange, binding), context, validate_only=request.validate_only
-        )
+        change = decisions.bind
+        if request.HasField("replaced"):
+            change = partial(decisions.rebind, before=_binding_of(request.replaced))
+        decide = partial(change, exchange=request.exchange, binding=_binding_of(request.binding))
+        image = await self._decide(decide, context, validate_only=request.validate_only)
         return self._changed(exchanges_pb2.BindResponse, image, request.exchange, brief=request.brief)
 
     async def unbind(self, request: exchanges_pb2.UnbindRequest, context: CallContext) -> exchanges_pb2.UnbindResponse:

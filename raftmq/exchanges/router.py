@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from raftmq.errors import UnknownExchange
+from raftmq.errors import PreconditionFailed, UnknownExchange
 from raftmq.exchanges.matching import Matcher
 from raftmq.frozen import frozen
-from raftmq.metadata.exchanges import Binding, ExchangeRecord
+from raftmq.metadata.exchanges import SNS, Binding, ExchangeRecord
 from raftmq.metadata.maps import differences
 
 NAME_SHOWN = 100
@@ -37,6 +37,15 @@ class Route:
     topics: tuple[str, ...]
     """Each once, in the order in which they are reached. None: unroutable."""
     steps: tuple[Step, ...]
+    refusal: str = ""
+    """Why only SNS's publishers may take this route, which has no `topics` then: a binding on it asks for a filter or
+    an envelope. To pass over these, or over the binding, would be a silent error. Empty: anybody may."""
+
+    def unless_refused(self) -> Route:
+        """Raises PreconditionFailed."""
+        if self.refusal:
+            raise PreconditionFailed(self.refusal, field="exchange")
+        return self
 
 
 class Router:
@@ -73,6 +82,9 @@ class Router:
                 if further and further not in reached:
                     reached[further] = None
                     turns.append(further)
+        if any(binding.label.startswith(SNS) for step in steps for binding in step.bindings):
+            refusal = f"exchange {exchange} leads to a subscription with a filter or an envelope: publish by SNS"
+            return Route((), tuple(steps), refusal)
         return Route(tuple(topics), tuple(steps))
 
     def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> Step:

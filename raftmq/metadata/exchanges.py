@@ -43,6 +43,11 @@ class ExchangeKind(IntEnum):
     """Bindings whose headers the record has: all of them or, with `Binding.any`, at least one."""
 
 
+SNS = "raftmq-sns:"
+"""Begins the labels in which SNS's topics and subscriptions keep their attributes. A binding with such a label asks for
+a filter or an envelope, which only SNS's own publishing applies: see ``exchanges.Route``."""
+
+
 class BindingHeader(NamedTuple):
     name: str
     value: bytes
@@ -62,7 +67,7 @@ class Binding:
     any: bool = False
     """The record needs at least one of the headers, not all of them."""
     label: str = ""
-    """Kept for whoever made the binding. It tells bindings apart, and has no part in routing."""
+    """Kept for whoever made the binding. It tells bindings apart, and has no part in routing; but see `SNS`."""
 
 
 class Bindings(Collection[Binding]):
@@ -122,6 +127,12 @@ class ExchangeRecord(ExchangeDeclared):
 
 
 @frozen
+class ExchangeRelabelled:
+    name: str
+    label: str
+
+
+@frozen
 class ExchangeDeleted:
     """An exchange was deleted. Bindings to it are removed, and exchanges whose alternate it was have none any more."""
 
@@ -140,7 +151,7 @@ class BindingRemoved:
     binding: Binding
 
 
-ExchangeEvent = ExchangeDeclared | ExchangeDeleted | BindingAdded | BindingRemoved
+ExchangeEvent = ExchangeDeclared | ExchangeRelabelled | ExchangeDeleted | BindingAdded | BindingRemoved
 Destination = tuple[str, str]
 """(topic, exchange), of which one is empty."""
 Way = tuple[str, Binding | None]
@@ -160,6 +171,9 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
             ways = _with_way(image.ways, ("", alternate), (name, None)) if alternate else image.ways
             record = ExchangeRecord(name, kind, alternate, label)
             return replace(image, exchanges=with_changes(exchanges, {name: record}), ways=ways)
+        case ExchangeRelabelled(name, label):
+            record = replace(present(exchanges.get(name), event), label=label)
+            return replace(image, exchanges=with_changes(exchanges, {name: record}))
         case ExchangeDeleted(name):
             known = present(exchanges.get(name), event)
             own: list[Way] = [(name, binding) for binding in known.bindings]
@@ -229,6 +243,7 @@ HEADER_NAME_BYTES_MAX = 256
 HEADER_VALUE_BYTES_MAX = 1024
 """Limited because every node holds all bindings in memory, and in the metadata log, which is never truncated."""
 LABEL_BYTES_MAX = 4096
+SNS_LABEL_BYTES_MAX = 32 * 1024
 NAME_SHOWN = 100
 EXCHANGES_MAX = 20_000
 BINDINGS_MAX = 50_000
@@ -261,6 +276,16 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
             f"the cluster has {len(image.exchanges)} exchanges and may have no more: delete some", field="name"
         )
     return [wanted]
+
+
+def relabel_exchange(image: MetadataImage, name: str, before: str, label: str) -> list[ExchangeEvent]:
+    """Give an exchange another label. Raises InvalidArgument, UnknownExchange, or PreconditionFailed if the one that it
+    has is neither `before` nor the new one."""
+    _check_label(label, "label")
+    known = _exchange(image, name, "name")
+    if known.label not in (before, label):
+        raise PreconditionFailed(f"exchange {name} has another label by now", field="replaced_label")
+    return [] if known.label == label else [ExchangeRelabelled(name, label)]
 
 
 def delete_exchange(
@@ -303,6 +328,18 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
     if image.binding_count >= BINDINGS_TOTAL_MAX:
         raise PreconditionFailed(f"the cluster has {BINDINGS_TOTAL_MAX} bindings and may have no more", field="binding")
     return [BindingAdded(exchange, binding)]
+
+
+def rebind(image: MetadataImage, exchange: str, before: Binding, binding: Binding) -> list[ExchangeEvent]:
+    """Put `binding` in the place of `before`, in one step: nothing is published between the two. Raises as ``bind``,
+    and UnknownBinding if neither is there."""
+    bindings = _exchange(image, exchange, "exchange").bindings
+    if before not in bindings and binding not in bindings:
+        raise UnknownBinding(f"exchange {exchange} has no such binding", field="replaced")
+    if before not in bindings or before == binding:
+        return []
+    removed = BindingRemoved(exchange, before)
+    return [removed, *bind(replay_exchange(image, removed), exchange, binding)]
 
 
 def unbind(image: MetadataImage, exchange: str, binding: Binding) -> list[ExchangeEvent]:
@@ -356,9 +393,9 @@ def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
 
 
 def _check_label(label: str, field: str) -> None:
-    size = len(label.encode())
-    if size > LABEL_BYTES_MAX:
-        raise InvalidArgument(f"a label has at most {LABEL_BYTES_MAX} bytes, not {size}", field=field)
+    size, most = len(label.encode()), SNS_LABEL_BYTES_MAX if label.startswith(SNS) else LABEL_BYTES_MAX
+    if size > most:
+        raise InvalidArgument(f"a label has at most {most} bytes, not {size}", field=field)
 
 
 def check_routing_key(routing_key: str, field: str) -> None:

@@ -22,7 +22,7 @@ from raftmq.frozen import frozen
 from raftmq.ids import NodeId, ReplicaId
 from raftmq.metadata.access import RulesSet
 from raftmq.metadata.events import ClusterVersionRaised, Event, PartitionsAdded, TopicAltered, TopicCreated
-from raftmq.metadata.exchanges import BindingAdded, ExchangeDeclared, ExchangeEvent
+from raftmq.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, ExchangeEvent, ExchangeRelabelled
 from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.metadata.quota import QuotaEvent
@@ -74,14 +74,14 @@ def needed_for(event: Event) -> int:
     """The lowest cluster version in which leaders may propose `event`."""
     if isinstance(event, QueueGroupSet):
         return max(2, QUEUE_GROUP_SETTINGS.since(event.settings))
-    if (isinstance(event, ExchangeDeclared) and event.label) or (
-        isinstance(event, BindingAdded) and event.binding.label
+    if isinstance(event, ExchangeDeclared | BindingAdded) and (
+        label := event.binding.label if isinstance(event, BindingAdded) else event.label
     ):
-        return AMQP
+        return SQS if label.startswith(SNS) else AMQP
+    if isinstance(event, ExchangeRelabelled | KeyEvent):
+        return SQS
     if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
         return 2
-    if isinstance(event, KeyEvent):
-        return SQS
     if isinstance(event, SessionEnded):
         return LOGOUTS
     if isinstance(event, UserEvent | RulesSet):

@@ -1343,7 +1343,7 @@ class GetServerInfoResponse(_message.Message):
     Purge, `leave`, `key_run_max` and `fill` of ReceiveRequest, `ReceiveResponse.ready`, `ReleaseRequest.undelivered`,
     `ExtendRequest.alone`, the settings of queue groups from `depth_counts_leased` on; ListTemporaryQueues;
     the service Plans; ListConcerns, FindKey and what else the console asks of Monitoring.
-    13: CreateAccessKey, DeleteAccessKey, ListAccessKeys.
+    13: CreateAccessKey, DeleteAccessKey, ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

@@ -27,53 +27,53 @@ from raftmq.v1 import broker_pb2 as raftmq_dot_v1_dot_broker__pb2
 from raftmq.v1 import types_pb2 as raftmq_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19raftmq/v1/exchanges.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16raftmq/v1/broker.proto\x1a\x15raftmq/v1/types.proto\"\xac\x01\n\x07\x42inding\x12\x0f\n\x05topic\x18\x01 \x01(\tH\x00\x12\x12\n\x08\x65xchange\x18\x02 \x01(\tH\x00\x12\x13\n\x0brouting_key\x18\x03 \x01(\t\x12\"\n\x07headers\x18\x04 \x03(\x0b\x32\x11.raftmq.v1.Header\x12%\n\x05match\x18\x05 \x01(\x0e\x32\x16.raftmq.v1.HeaderMatch\x12\r\n\x05label\x18\x06 \x01(\tB\r\n\x0b\x64\x65stination\"\x94\x01\n\x0c\x45xchangeInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12%\n\x04kind\x18\x02 \x01(\x0e\x32\x17.raftmq.v1.ExchangeKind\x12\x1a\n\x12\x61lternate_exchange\x18\x03 \x01(\t\x12$\n\x08\x62indings\x18\x04 \x03(\x0b\x32\x12.raftmq.v1.Binding\x12\r\n\x05label\x18\x05 \x01(\t\"\x9e\x01\n\x16\x44\x65\x63lareExchangeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12%\n\x04kind\x18\x02 \x01(\x0e\x32\x17.raftmq.v1.ExchangeKind\x12\x1a\n\x12\x61lternate_exchange\x18\x03 \x01(\t\x12\x15\n\rvalidate_only\x18\x04 \x01(\x08\x12\r\n\x05label\x18\x05 \x01(\t\x12\r\n\x05\x62rief\x18\x06 \x01(\x08\"\x89\x01\n\x17\x44\x65\x63lareExchangeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12)\n\x08\x65xchange\x18\x02 \x01(\x0b\x32\x17.raftmq.v1.ExchangeInfo\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"4\n\x15\x44\x65leteExchangeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"]\n\x16\x44\x65leteExchangeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x18\n\x10metadata_version\x18\x02 \x01(\x04\"j\n\x0b\x42indRequest\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12#\n\x07\x62inding\x18\x02 \x01(\x0b\x32\x12.raftmq.v1.Binding\x12\x15\n\rvalidate_only\x18\x03 \x01(\x08\x12\r\n\x05\x62rief\x18\x04 \x01(\x08\"~\n\x0c\x42indResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12)\n\x08\x65xchange\x18\x02 \x01(\x0b\x32\x17.raftmq.v1.ExchangeInfo\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"U\n\rUnbindRequest\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12#\n\x07\x62inding\x18\x02 \x01(\x0b\x32\x12.raftmq.v1.Binding\x12\r\n\x05\x62rief\x18\x03 \x01(\x08\"\x80\x01\n\x0eUnbindResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12)\n\x08\x65xchange\x18\x02 \x01(\x0b\x32\x17.raftmq.v1.ExchangeInfo\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"4\n\x14ListExchangesRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\r\n\x05\x62rief\x18\x02 \x01(\x08\"\x88\x01\n\x15ListExchangesResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12*\n\texchanges\x18\x02 \x03(\x0b\x32\x17.raftmq.v1.ExchangeInfo\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"|\n\x11TraceRouteRequest\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12\x13\n\x0brouting_key\x18\x02 \x01(\t\x12\"\n\x07headers\x18\x03 \x03(\x0b\x32\x11.raftmq.v1.Header\x12\x1c\n\x14min_metadata_version\x18\x04 \x01(\x04\"_\n\tRouteStep\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12$\n\x08\x62indings\x18\x02 \x03(\x0b\x32\x12.raftmq.v1.Binding\x12\x1a\n\x12\x61lternate_exchange\x18\x03 \x01(\t\"\x8e\x01\n\x12TraceRouteResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x0e\n\x06topics\x18\x02 \x03(\t\x12#\n\x05steps\x18\x03 \x03(\x0b\x32\x14.raftmq.v1.RouteStep\x12\x18\n\x10metadata_version\x18\x04 \x01(\x04\"\xe4\x02\n\x0ePublishRequest\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12\x13\n\x0brouting_key\x18\x02 \x01(\t\x12\"\n\x07headers\x18\x03 \x03(\x0b\x32\x11.raftmq.v1.Header\x12\"\n\x07records\x18\x04 \x03(\x0b\x32\x11.raftmq.v1.Record\x12%\n\x05\x62\x61tch\x18\x05 \x01(\x0b\x32\x16.raftmq.v1.RecordBatch\x12\x11\n\tmandatory\x18\x06 \x01(\x08\x12\x1d\n\x04\x61\x63ks\x18\x07 \x01(\x0e\x32\x0f.raftmq.v1.Acks\x12*\n\x07timeout\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nmessage_id\x18\t \x01(\t\x12\x1a\n\rpartition_key\x18\n \x01(\x0cH\x00\x88\x01\x01\x12\x1c\n\x14min_metadata_version\x18\x0b \x01(\x04\x42\x10\n\x0e_partition_key\"m\n\x0bTopicResult\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x1f\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x10.raftmq.v1.Error\x12.\n\npartitions\x18\x03 \x03(\x0b\x32\x1a.raftmq.v1.PartitionResult\"\x7f\n\x0fPublishResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\'\n\x07results\x18\x02 \x03(\x0b\x32\x16.raftmq.v1.TopicResult\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04*\x95\x01\n\x0c\x45xchangeKind\x12\x1d\n\x19\x45XCHANGE_KIND_UNSPECIFIED\x10\x00\x12\x18\n\x14\x45XCHANGE_KIND_DIRECT\x10\x01\x12\x18\n\x14\x45XCHANGE_KIND_FANOUT\x10\x02\x12\x17\n\x13\x45XCHANGE_KIND_TOPIC\x10\x03\x12\x19\n\x15\x45XCHANGE_KIND_HEADERS\x10\x04*W\n\x0bHeaderMatch\x12\x1c\n\x18HEADER_MATCH_UNSPECIFIED\x10\x00\x12\x14\n\x10HEADER_MATCH_ALL\x10\x01\x12\x14\n\x10HEADER_MATCH_ANY\x10\x02\x32\x95\x04\n\tExchanges\x12X\n\x0f\x44\x65\x63lareExchange\x12!.raftmq.v1.DeclareExchangeRequest\x1a\".raftmq.v1.DeclareExchangeResponse\x12U\n\x0e\x44\x65leteExchange\x12 .raftmq.v1.DeleteExchangeRequest\x1a!.raftmq.v1.DeleteExchangeResponse\x12\x37\n\x04\x42ind\x12\x16.raftmq.v1.BindRequest\x1a\x17.raftmq.v1.BindResponse\x12=\n\x06Unbind\x12\x18.raftmq.v1.UnbindRequest\x1a\x19.raftmq.v1.UnbindResponse\x12R\n\rListExchanges\x12\x1f.raftmq.v1.ListExchangesRequest\x1a .raftmq.v1.ListExchangesResponse\x12I\n\nTraceRoute\x12\x1c.raftmq.v1.TraceRouteRequest\x1a\x1d.raftmq.v1.TraceRouteResponse\x12@\n\x07Publish\x12\x19.raftmq.v1.PublishRequest\x1a\x1a.raftmq.v1.PublishResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19raftmq/v1/exchanges.proto\x12\traftmq.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16raftmq/v1/broker.proto\x1a\x15raftmq/v1/types.proto\"\xac\x01\n\x07\x42inding\x12\x0f\n\x05topic\x18\x01 \x01(\tH\x00\x12\x12\n\x08\x65xchange\x18\x02 \x01(\tH\x00\x12\x13\n\x0brouting_key\x18\x03 \x01(\t\x12\"\n\x07headers\x18\x04 \x03(\x0b\x32\x11.raftmq.v1.Header\x12%\n\x05match\x18\x05 \x01(\x0e\x32\x16.raftmq.v1.HeaderMatch\x12\r\n\x05label\x18\x06 \x01(\tB\r\n\x0b\x64\x65stination\"\x94\x01\n\x0c\x45xchangeInfo\x12\x0c\n\x04name\x18\x01 \x01(\t\x12%\n\x04kind\x18\x02 \x01(\x0e\x32\x17.raftmq.v1.ExchangeKind\x12\x1a\n\x12\x61lternate_exchange\x18\x03 \x01(\t\x12$\n\x08\x62indings\x18\x04 \x03(\x0b\x32\x12.raftmq.v1.Binding\x12\r\n\x05label\x18\x05 \x01(\t\"\xce\x01\n\x16\x44\x65\x63lareExchangeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12%\n\x04kind\x18\x02 \x01(\x0e\x32\x17.raftmq.v1.ExchangeKind\x12\x1a\n\x12\x61lternate_exchange\x18\x03 \x01(\t\x12\x15\n\rvalidate_only\x18\x04 \x01(\x08\x12\r\n\x05label\x18\x05 \x01(\t\x12\r\n\x05\x62rief\x18\x06 \x01(\x08\x12\x1b\n\x0ereplaced_label\x18\x07 \x01(\tH\x00\x88\x01\x01\x42\x11\n\x0f_replaced_label\"\x89\x01\n\x17\x44\x65\x63lareExchangeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12)\n\x08\x65xchange\x18\x02 \x01(\x0b\x32\x17.raftmq.v1.ExchangeInfo\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"4\n\x15\x44\x65leteExchangeRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\"]\n\x16\x44\x65leteExchangeResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x18\n\x10metadata_version\x18\x02 \x01(\x04\"\x90\x01\n\x0b\x42indRequest\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12#\n\x07\x62inding\x18\x02 \x01(\x0b\x32\x12.raftmq.v1.Binding\x12\x15\n\rvalidate_only\x18\x03 \x01(\x08\x12\r\n\x05\x62rief\x18\x04 \x01(\x08\x12$\n\x08replaced\x18\x05 \x01(\x0b\x32\x12.raftmq.v1.Binding\"~\n\x0c\x42indResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12)\n\x08\x65xchange\x18\x02 \x01(\x0b\x32\x17.raftmq.v1.ExchangeInfo\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"U\n\rUnbindRequest\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12#\n\x07\x62inding\x18\x02 \x01(\x0b\x32\x12.raftmq.v1.Binding\x12\r\n\x05\x62rief\x18\x03 \x01(\x08\"\x80\x01\n\x0eUnbindResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12)\n\x08\x65xchange\x18\x02 \x01(\x0b\x32\x17.raftmq.v1.ExchangeInfo\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"4\n\x14ListExchangesRequest\x12\r\n\x05names\x18\x01 \x03(\t\x12\r\n\x05\x62rief\x18\x02 \x01(\x08\"\x88\x01\n\x15ListExchangesResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12*\n\texchanges\x18\x02 \x03(\x0b\x32\x17.raftmq.v1.ExchangeInfo\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04\"|\n\x11TraceRouteRequest\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12\x13\n\x0brouting_key\x18\x02 \x01(\t\x12\"\n\x07headers\x18\x03 \x03(\x0b\x32\x11.raftmq.v1.Header\x12\x1c\n\x14min_metadata_version\x18\x04 \x01(\x04\"_\n\tRouteStep\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12$\n\x08\x62indings\x18\x02 \x03(\x0b\x32\x12.raftmq.v1.Binding\x12\x1a\n\x12\x61lternate_exchange\x18\x03 \x01(\t\"\x8e\x01\n\x12TraceRouteResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\x0e\n\x06topics\x18\x02 \x03(\t\x12#\n\x05steps\x18\x03 \x03(\x0b\x32\x14.raftmq.v1.RouteStep\x12\x18\n\x10metadata_version\x18\x04 \x01(\x04\"\xe4\x02\n\x0ePublishRequest\x12\x10\n\x08\x65xchange\x18\x01 \x01(\t\x12\x13\n\x0brouting_key\x18\x02 \x01(\t\x12\"\n\x07headers\x18\x03 \x03(\x0b\x32\x11.raftmq.v1.Header\x12\"\n\x07records\x18\x04 \x03(\x0b\x32\x11.raftmq.v1.Record\x12%\n\x05\x62\x61tch\x18\x05 \x01(\x0b\x32\x16.raftmq.v1.RecordBatch\x12\x11\n\tmandatory\x18\x06 \x01(\x08\x12\x1d\n\x04\x61\x63ks\x18\x07 \x01(\x0e\x32\x0f.raftmq.v1.Acks\x12*\n\x07timeout\x18\x08 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nmessage_id\x18\t \x01(\t\x12\x1a\n\rpartition_key\x18\n \x01(\x0cH\x00\x88\x01\x01\x12\x1c\n\x14min_metadata_version\x18\x0b \x01(\x04\x42\x10\n\x0e_partition_key\"m\n\x0bTopicResult\x12\r\n\x05topic\x18\x01 \x01(\t\x12\x1f\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x10.raftmq.v1.Error\x12.\n\npartitions\x18\x03 \x03(\x0b\x32\x1a.raftmq.v1.PartitionResult\"\x7f\n\x0fPublishResponse\x12)\n\x06header\x18\x01 \x01(\x0b\x32\x19.raftmq.v1.ResponseHeader\x12\'\n\x07results\x18\x02 \x03(\x0b\x32\x16.raftmq.v1.TopicResult\x12\x18\n\x10metadata_version\x18\x03 \x01(\x04*\x95\x01\n\x0c\x45xchangeKind\x12\x1d\n\x19\x45XCHANGE_KIND_UNSPECIFIED\x10\x00\x12\x18\n\x14\x45XCHANGE_KIND_DIRECT\x10\x01\x12\x18\n\x14\x45XCHANGE_KIND_FANOUT\x10\x02\x12\x17\n\x13\x45XCHANGE_KIND_TOPIC\x10\x03\x12\x19\n\x15\x45XCHANGE_KIND_HEADERS\x10\x04*W\n\x0bHeaderMatch\x12\x1c\n\x18HEADER_MATCH_UNSPECIFIED\x10\x00\x12\x14\n\x10HEADER_MATCH_ALL\x10\x01\x12\x14\n\x10HEADER_MATCH_ANY\x10\x02\x32\x95\x04\n\tExchanges\x12X\n\x0f\x44\x65\x63lareExchange\x12!.raftmq.v1.DeclareExchangeRequest\x1a\".raftmq.v1.DeclareExchangeResponse\x12U\n\x0e\x44\x65leteExchange\x12 .raftmq.v1.DeleteExchangeRequest\x1a!.raftmq.v1.DeleteExchangeResponse\x12\x37\n\x04\x42ind\x12\x16.raftmq.v1.BindRequest\x1a\x17.raftmq.v1.BindResponse\x12=\n\x06Unbind\x12\x18.raftmq.v1.UnbindRequest\x1a\x19.raftmq.v1.UnbindResponse\x12R\n\rListExchanges\x12\x1f.raftmq.v1.ListExchangesRequest\x1a .raftmq.v1.ListExchangesResponse\x12I\n\nTraceRoute\x12\x1c.raftmq.v1.TraceRouteRequest\x1a\x1d.raftmq.v1.TraceRouteResponse\x12@\n\x07Publish\x12\x19.raftmq.v1.PublishRequest\x1a\x1a.raftmq.v1.PublishResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'raftmq.v1.exchanges_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_EXCHANGEKIND']._serialized_start=2510
-  _globals['_EXCHANGEKIND']._serialized_end=2659
-  _globals['_HEADERMATCH']._serialized_start=2661
-  _globals['_HEADERMATCH']._serialized_end=2748
+  _globals['_EXCHANGEKIND']._serialized_start=2597
+  _globals['_EXCHANGEKIND']._serialized_end=2746
+  _globals['_HEADERMATCH']._serialized_start=2748
+  _globals['_HEADERMATCH']._serialized_end=2835
   _globals['_BINDING']._serialized_start=120
   _globals['_BINDING']._serialized_end=292
   _globals['_EXCHANGEINFO']._serialized_start=295
   _globals['_EXCHANGEINFO']._serialized_end=443
   _globals['_DECLAREEXCHANGEREQUEST']._serialized_start=446
-  _globals['_DECLAREEXCHANGEREQUEST']._serialized_end=604
-  _globals['_DECLAREEXCHANGERESPONSE']._serialized_start=607
-  _globals['_DECLAREEXCHANGERESPONSE']._serialized_end=744
-  _globals['_DELETEEXCHANGEREQUEST']._serialized_start=746
-  _globals['_DELETEEXCHANGEREQUEST']._serialized_end=798
-  _globals['_DELETEEXCHANGERESPONSE']._serialized_start=800
-  _globals['_DELETEEXCHANGERESPONSE']._serialized_end=893
-  _globals['_BINDREQUEST']._serialized_start=895
-  _globals['_BINDREQUEST']._serialized_end=1001
-  _globals['_BINDRESPONSE']._serialized_start=1003
-  _globals['_BINDRESPONSE']._serialized_end=1129
-  _globals['_UNBINDREQUEST']._serialized_start=1131
-  _globals['_UNBINDREQUEST']._serialized_end=1216
-  _globals['_UNBINDRESPONSE']._serialized_start=1219
-  _globals['_UNBINDRESPONSE']._serialized_end=1347
-  _globals['_LISTEXCHANGESREQUEST']._serialized_start=1349
-  _globals['_LISTEXCHANGESREQUEST']._serialized_end=1401
-  _globals['_LISTEXCHANGESRESPONSE']._serialized_start=1404
-  _globals['_LISTEXCHANGESRESPONSE']._serialized_end=1540
-  _globals['_TRACEROUTEREQUEST']._serialized_start=1542
-  _globals['_TRACEROUTEREQUEST']._serialized_end=1666
-  _globals['_ROUTESTEP']._serialized_start=1668
-  _globals['_ROUTESTEP']._serialized_end=1763
-  _globals['_TRACEROUTERESPONSE']._serialized_start=1766
-  _globals['_TRACEROUTERESPONSE']._serialized_end=1908
-  _globals['_PUBLISHREQUEST']._serialized_start=1911
-  _globals['_PUBLISHREQUEST']._serialized_end=2267
-  _globals['_TOPICRESULT']._serialized_start=2269
-  _globals['_TOPICRESULT']._serialized_end=2378
-  _globals['_PUBLISHRESPONSE']._serialized_start=2380
-  _globals['_PUBLISHRESPONSE']._serialized_end=2507
-  _globals['_EXCHANGES']._serialized_start=2751
-  _globals['_EXCHANGES']._serialized_end=3284
+  _globals['_DECLAREEXCHANGEREQUEST']._serialized_end=652
+  _globals['_DECLAREEXCHANGERESPONSE']._serialized_start=655
+  _globals['_DECLAREEXCHANGERESPONSE']._serialized_end=792
+  _globals['_DELETEEXCHANGEREQUEST']._serialized_start=794
+  _globals['_DELETEEXCHANGEREQUEST']._serialized_end=846
+  _globals['_DELETEEXCHANGERESPONSE']._serialized_start=848
+  _globals['_DELETEEXCHANGERESPONSE']._serialized_end=941
+  _globals['_BINDREQUEST']._serialized_start=944
+  _globals['_BINDREQUEST']._serialized_end=1088
+  _globals['_BINDRESPONSE']._serialized_start=1090
+  _globals['_BINDRESPONSE']._serialized_end=1216
+  _globals['_UNBINDREQUEST']._serialized_start=1218
+  _globals['_UNBINDREQUEST']._serialized_end=1303
+  _globals['_UNBINDRESPONSE']._serialized_start=1306
+  _globals['_UNBINDRESPONSE']._serialized_end=1434
+  _globals['_LISTEXCHANGESREQUEST']._serialized_start=1436
+  _globals['_LISTEXCHANGESREQUEST']._serialized_end=1488
+  _globals['_LISTEXCHANGESRESPONSE']._serialized_start=1491
+  _globals['_LISTEXCHANGESRESPONSE']._serialized_end=1627
+  _globals['_TRACEROUTEREQUEST']._serialized_start=1629
+  _globals['_TRACEROUTEREQUEST']._serialized_end=1753
+  _globals['_ROUTESTEP']._serialized_start=1755
+  _globals['_ROUTESTEP']._serialized_end=1850
+  _globals['_TRACEROUTERESPONSE']._serialized_start=1853
+  _globals['_TRACEROUTERESPONSE']._serialized_end=1995
+  _globals['_PUBLISHREQUEST']._serialized_start=1998
+  _globals['_PUBLISHREQUEST']._serialized_end=2354
+  _globals['_TOPICRESULT']._serialized_start=2356
+  _globals['_TOPICRESULT']._serialized_end=2465
+  _globals['_PUBLISHRESPONSE']._serialized_start=2467
+  _globals['_PUBLISHRESPONSE']._serialized_end=2594
+  _globals['_EXCHANGES']._serialized_start=2838
+  _globals['_EXCHANGES']._serialized_end=3371
 # @@protoc_insertion_point(module_scope)

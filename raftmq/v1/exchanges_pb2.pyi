@@ -96,7 +96,8 @@ class Binding(_message.Message):
     """Of exchanges of headers. ALL of no headers fits every record; ANY needs one at least."""
     label: _builtins.str
     """Any text of at most 4,096 bytes, which is kept and told again. Bindings that differ in nothing else are two; a topic is
-    reached once all the same. Needs cluster version 11.
+    reached once all the same. Needs cluster version 11. Labels that begin with "raftmq-sns:" belong to SNS's subscriptions
+    with a filter or an envelope: Publish and TraceRoute are refused (PRECONDITION_FAILED) where they would come to one.
     """
     @_builtins.property
     def headers(self) -> _containers.RepeatedCompositeFieldContainer[_types_pb2.Header]:
@@ -136,7 +137,7 @@ class ExchangeInfo(_message.Message):
     alternate_exchange: _builtins.str
     """Gets what no binding of this one fits; empty: none."""
     label: _builtins.str
-    """As it was first declared."""
+    """As it was first declared, or replaced since."""
     @_builtins.property
     def bindings(self) -> _containers.RepeatedCompositeFieldContainer[Global___Binding]:
         """In the order in which they were added."""
@@ -168,6 +169,7 @@ class DeclareExchangeRequest(_message.Message):
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     LABEL_FIELD_NUMBER: _builtins.int
     BRIEF_FIELD_NUMBER: _builtins.int
+    REPLACED_LABEL_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """By the rules for topics' names. Exchanges and topics may share a name: they are different things."""
     kind: Global___ExchangeKind.ValueType
@@ -181,6 +183,10 @@ class DeclareExchangeRequest(_message.Message):
     """
     brief: _builtins.bool
     """Leave the bindings out of the answer."""
+    replaced_label: _builtins.str
+    """Nothing is declared: the exchange exists, and gets `label` in place of this one; PRECONDITION_FAILED if it has a third.
+    Needs cluster version 12.
+    """
     def __init__(
         self,
         *,
@@ -190,12 +196,15 @@ class DeclareExchangeRequest(_message.Message):
         validate_only: _builtins.bool = ...,
         label: _builtins.str = ...,
         brief: _builtins.bool = ...,
+        replaced_label: _builtins.str | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_replaced_label", b"_replaced_label", "replaced_label", b"replaced_label"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["alternate_exchange", b"alternate_exchange", "brief", b"brief", "kind", b"kind", "label", b"label", "name", b"name", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_replaced_label", b"_replaced_label", "alternate_exchange", b"alternate_exchange", "brief", b"brief", "kind", b"kind", "label", b"label", "name", b"name", "replaced_label", b"replaced_label", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__replaced_label: _TypeAlias = _typing.Literal["replaced_label"]  # noqa: Y015
+    _WhichOneofArgType__replaced_label: _TypeAlias = _typing.Literal["_replaced_label", b"_replaced_label"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__replaced_label) -> _WhichOneofReturnType__replaced_label | None: ...
 
 Global___DeclareExchangeRequest: _TypeAlias = DeclareExchangeRequest  # noqa: Y015
 
@@ -281,6 +290,7 @@ class BindRequest(_message.Message):
     BINDING_FIELD_NUMBER: _builtins.int
     VALIDATE_ONLY_FIELD_NUMBER: _builtins.int
     BRIEF_FIELD_NUMBER: _builtins.int
+    REPLACED_FIELD_NUMBER: _builtins.int
     exchange: _builtins.str
     validate_only: _builtins.bool
     """Check only; nothing is bound."""
@@ -288,6 +298,10 @@ class BindRequest(_message.Message):
     """Leave the exchange's bindings out of the answer: there may be thousands."""
     @_builtins.property
     def binding(self) -> Global___Binding: ...
+    @_builtins.property
+    def replaced(self) -> Global___Binding:
+        """Is removed in the same step; UNKNOWN_BINDING if neither it nor the new one is there. Needs cluster version 12."""
+
     def __init__(
         self,
         *,
@@ -295,10 +309,11 @@ class BindRequest(_message.Message):
         binding: Global___Binding | None = ...,
         validate_only: _builtins.bool = ...,
         brief: _builtins.bool = ...,
+        replaced: Global___Binding | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding", "replaced", b"replaced"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding", "brief", b"brief", "exchange", b"exchange", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["binding", b"binding", "brief", b"brief", "exchange", b"exchange", "replaced", b"replaced", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

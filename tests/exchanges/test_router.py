@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.errors import UnknownExchange
+from raftmq.errors import PreconditionFailed, UnknownExchange
 from raftmq.exchanges import Router, Step
 from raftmq.exchanges.matching import Matcher
-from raftmq.metadata.exchanges import Binding, ExchangeKind, ExchangeRecord
+from raftmq.metadata.exchanges import SNS, Binding, ExchangeKind, ExchangeRecord
 
 FANOUT, TOPIC, DIRECT = ExchangeKind.FANOUT, ExchangeKind.TOPIC, ExchangeKind.DIRECT
 
@@ -135,3 +135,15 @@ def test_it_agrees_with_a_walk_to_the_fixed_point(
     assert set(routed.topics) == topics
     assert sorted(step.exchange for step in routed.steps) == sorted(reached)
     assert len(set(routed.topics)) == len(routed.topics)
+
+
+def test_a_filter_or_an_envelope_of_sns_is_not_passed_over_in_silence() -> None:
+    routing = router(
+        exchange("in", to_topic("x"), to_exchange("sns", "orders"), kind=DIRECT),
+        exchange("sns", to_topic("y"), Binding(topic="z", label=f"{SNS}{{}}")),
+    )
+    assert routing.route("in", "").unless_refused().topics == ("x",)
+    refused = routing.route("in", "orders")
+    assert (refused.topics, len(refused.steps[1].bindings)) == ((), 2)
+    with pytest.raises(PreconditionFailed, match="publish by SNS"):
+        refused.unless_refused()

@@ -45,6 +45,7 @@ from raftmq.metadata.exchanges import (
     ExchangeDeclared,
     ExchangeDeleted,
     ExchangeKind,
+    ExchangeRelabelled,
 )
 from raftmq.metadata.quota import ClientQuotaDeleted, ClientQuotaSet
 from raftmq.metadata.users import (
@@ -195,6 +196,7 @@ ONE, TWO = ReplicaId(NodeId(1), StoreId(7)), ReplicaId(NodeId(2), StoreId(8))
         (ClusterSecretSet(b"s"), "0a06a203030a0173"),
         (AccessKeyMade("k", "u", "s", 1), "0a0ec2030b0a016b1201751a01732001"),
         (AccessKeyWithdrawn("k"), "0a06ca03030a016b"),
+        (ExchangeRelabelled("e", "l"), "0a09c201060a016512016c"),
         (SessionEnded("u", 2, 1), "0a0aaa03070a017510021801"),
         (RulesSet((Rule("u", Resource.GROUP, "g*", 3, 4),)), "0a12ba030f0a0d0a017510021a02672a20032804"),
         (ClusterVersionRaised(2), "0a043a020802"),

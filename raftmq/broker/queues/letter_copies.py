@@ -78,7 +78,7 @@ class Copies:
 
     def targets(self, letter: DeadLetter) -> tuple[str, ...]:
         """The topics that get a copy, at least one. Raises UnknownExchange, Unroutable, InvalidArgument for a routing
-        key that is no text, and PreconditionFailed where it would go round in a circle."""
+        key that is no text, and PreconditionFailed where it would go round in a circle or to one of SNS's filters."""
         settings, topics = self._settings, tuple[str, ...]((self._settings.dead_letter_topic,))
         if exchange := settings.dead_letter_exchange:
             headers = [(header.name, header.value) for header in letter.record.headers]
@@ -86,7 +86,7 @@ class Copies:
                 key = settings.dead_letter_routing_key or dict(headers).get(ROUTING_KEY, b"").decode()
             except UnicodeDecodeError:
                 raise InvalidArgument(f"the header {ROUTING_KEY} of a message is no text") from None
-            topics = self._router.route(exchange, key, headers).topics
+            topics = self._router.route(exchange, key, headers).unless_refused().topics
             if not topics:
                 raise Unroutable(f"no binding of exchange {exchange} fits the routing key {key[:255]!r}")
         path = self._path(letter)
