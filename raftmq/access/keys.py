@@ -54,6 +54,10 @@ def new_key_id() -> str:
     return "RMQK" + base64.b32encode(secrets.token_bytes(10)).decode()
 
 
+def is_key_id(text: str) -> bool:
+    return len(text) == 20 and text.startswith("RMQK")
+
+
 def new_seed() -> bytes:
     """A line of the file."""
     return f"{secrets.token_hex(32)}\n".encode()

@@ -39,7 +39,7 @@ def test_every_method_came_with_a_level() -> None:
     brought = [
         f"{service}.{method}"
         for row in LEVELS.values()
-        for service, methods in (part.split(": ") for part in row.split("; "))
+        for service, methods in (part.split(": ") for part in row.split("; ") if part)
         for method in methods.split()
     ]
     assert len(brought) == len(set(brought))
