@@ -241,7 +241,7 @@ class NodeCore(ReplicaEvents):
             security=security,
             plain_text_clients=plain_text_clients,
             tokens=_tokens(self._config),
-            seeds=Seeds(cluster.tls and cluster.tls.seed_file),
+            seeds=Seeds(None if cluster.tls is None else cluster.tls.seed_file),
         )
         return assemble(
             self.view, self.operations, store, Forwarder(self._forward), facts, rng, self.coordinator, clock, copies,

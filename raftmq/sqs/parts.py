@@ -9,6 +9,7 @@ from raftmq.broker.dispatcher import CallDispatcher
 from raftmq.broker.leader_watch import LeaderWatch
 from raftmq.broker.view import MetadataView
 from raftmq.config import ClusterConfig
+from raftmq.exchanges import Router
 from raftmq.rpc.interceptor import CallCounts
 
 EVENTS = ("sent", "duplicate", "received", "deleted", "deleted_too_late", "moved")
@@ -23,6 +24,8 @@ class Parts:
         self.calls = calls
         self.call_counts = counts
         self.leaders = LeaderWatch(view.host)
+        self.router = Router({})
+        """Of the exchanges as they were when SNS last needed them."""
         self.connections = 0
         self.bytes_under_way = 0
         """Of requests that are read or answered, and of large answers that their clients have yet to take."""

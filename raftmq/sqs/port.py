@@ -1,4 +1,4 @@
-"""The node's port for clients of Amazon SQS: from a request of HTTP to an operation, and back. While the cluster
+"""The node's port for SQS and SNS: from a request of HTTP to an operation, and back. While the cluster
 accepts TLS and plain text, so does this port.
 
     head ──> may anybody be behind it? ──> body ──> who calls? ──> operation and parameters ──> result, or refusal
@@ -9,23 +9,27 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Callable
+from functools import partial
 
 import structlog
 from aiohttp import web
 
 from raftmq.access.audit import client_address
-from raftmq.access.callers import Caller
 from raftmq.errors import RaftmqError
 from raftmq.rpc.door import Door, MakeContext
 from raftmq.rpc.shared_port import PlainTextClients
 from raftmq.rpc.stream_listener import PortListener
+from raftmq.sqs import query
 from raftmq.sqs.call import REGION, Call
+from raftmq.sqs.callers import Callers, target_of
 from raftmq.sqs.connections import HANDSHAKE_S, Connection, Connections
-from raftmq.sqs.fields import Json, json_object
+from raftmq.sqs.fields import Json, json_object, text
 from raftmq.sqs.operations import OPERATIONS
 from raftmq.sqs.parts import Parts
 from raftmq.sqs.records import as_uuid
 from raftmq.sqs.refusals import Refusal, refusal_of, shown
+from raftmq.sqs.sns import operations as sns
 from raftmq.tls.node import Security
 
 _log = structlog.get_logger(__name__)
@@ -49,6 +53,7 @@ class SqsPort:
     ) -> None:
         self._parts = parts
         self._listen_at = listen_at
+        self._callers = Callers(parts)
         self._connections = connections = Connections(parts, self._answer, connections_max)
 
         def serve(tls: MakeContext | None) -> PortListener:
@@ -72,41 +77,56 @@ class SqsPort:
         self._parts.end_polls()
         await self._connections.close(grace_s)
 
-    # -- who calls ---------------------------------------------------------------------------------------------------
-
-    def _expect_somebody(self, request: web.BaseRequest, connection: Connection) -> None:
-        """Raises Refusal for a request whose head shows that it is not let in, so that its body is not read."""
-        if "Origin" in request.headers or "Sec-Fetch-Site" in request.headers:
-            # Any page that somebody looks at could send requests to an open cluster on that machine.
-            raise Refusal("AccessDenied", "This port does not answer browsers.", 403)
-        if not self._parts.calls.admits(connection.certified):
-            raise Refusal("MissingAuthenticationToken", "This cluster asks who is calling.", 403)
-
-    async def _caller(self, request: web.BaseRequest, connection: Connection, body: bytes) -> Caller:
-        """Who has sent `request`. Raises Refusal and RaftmqError."""
-        return connection.certified
-
-    # -- requests ----------------------------------------------------------------------------------------------------
-
     async def _answer(self, request: web.BaseRequest, connection: Connection) -> web.Response:
         client_address.set(connection.host)  # for the audit log
         name, outcome = "", "OK"
+        service = None if "X-Amz-Target" in request.headers else query.SQS  # None: the JSON protocol
         try:
-            self._expect_somebody(request, connection)
+            _expect_no_browser(request)
+            signed = await self._callers.before_body(request, connection)
             body = await connection.read(request)
-            caller = await self._caller(request, connection, body)
+            caller = await self._callers.caller(signed, connection, body)
             self._connections.is_busy(connection)
-            name, ask = _asked(request, body)
+            if service is None:
+                name, ask = _asked(request, body)
+            else:
+                service, name, ask = _asked_in_form(request, body)
             del body
             if name == "ReceiveMessage":
                 connection.expect_room(0)
-            payer = caller.name or f"@{connection.host}"
-            response = _response(await OPERATIONS[name](Call(self._parts, caller, payer, *_place(request)), ask))
+            call = Call(self._parts, caller, caller.name or f"@{connection.host}", *_place(request))
+            answer = (sns.OPERATIONS if service is query.SNS else OPERATIONS)[name](call, ask)
+            result = await (self._callers.while_known(signed, answer) if name == "ReceiveMessage" else answer)
+            response = _response(result) if service is None else _in_xml(partial(query.answer, service, name, result))
         except Exception as error:  # noqa: BLE001  one request must cost neither the others nor the node
             refusal = _refusal(error)
-            outcome, response = refusal.name, _refused(refusal)
+            if service is query.SNS:
+                refusal = sns.retold(error if isinstance(error, RaftmqError) else refusal, name)
+            outcome, status = refusal.name, refusal.status
+            response = _refused(refusal) if service is None else _in_xml(partial(query.error, service, refusal), status)
         self._parts.requests[name, outcome] += 1
         return response
+
+
+def _expect_no_browser(request: web.BaseRequest) -> None:
+    """Raises Refusal. Any page that somebody looks at could send requests to an open cluster on that machine."""
+    if "Origin" in request.headers or "Sec-Fetch-Site" in request.headers:
+        raise Refusal("AccessDenied", "This port does not answer browsers.", 403)
+
+
+def _asked_in_form(request: web.BaseRequest, body: bytes) -> tuple[query.Service, str, Json]:
+    """As ``_asked``, in the query protocol. Older SDKs name a queue by sending to its address."""
+    path, parameters = target_of(request)
+    ask = query.read(parameters, body)
+    if request.method not in ("GET", "POST") or not (name := text(ask, "Action")):
+        raise Refusal("MissingAction", "This port speaks Amazon SQS and SNS: a request has X-Amz-Target, or an Action.")
+    if name in sns.OPERATIONS:
+        return query.SNS, name, ask
+    if ask.get("Version") == query.SNS.version:
+        raise sns.not_offered(name)
+    if name not in OPERATIONS:
+        raise Refusal("InvalidAction", f"The action {shown(name)} is not valid for this endpoint.")
+    return query.SQS, name, {"QueueUrl": path.decode(errors="replace").strip("/")} | ask
 
 
 def _asked(request: web.BaseRequest, body: bytes) -> tuple[str, Json]:
@@ -151,3 +171,10 @@ def _refused(refusal: Refusal) -> web.Response:
     response = _response({"__type": f"com.amazonaws.sqs#{refusal.name}", "message": refusal.text}, refusal.status)
     response.headers["x-amzn-query-error"] = f"{refusal.code};{'Sender' if refusal.status < 500 else 'Receiver'}"
     return response
+
+
+def _in_xml(document: Callable[[str], bytes], status: int = 200) -> web.Response:
+    """`document`: makes it with the request's id."""
+    request_id = as_uuid(os.urandom(16).hex())
+    headers = {"Content-Type": query.CONTENT_TYPE, "Server": "raftmq", "x-amzn-RequestId": request_id}
+    return web.Response(body=document(request_id), status=status, headers=headers)
