@@ -22,11 +22,11 @@ from raftmq.frozen import frozen
 from raftmq.ids import NodeId, ReplicaId
 from raftmq.metadata.access import RulesSet
 from raftmq.metadata.events import ClusterVersionRaised, Event, PartitionsAdded, TopicAltered, TopicCreated
-from raftmq.metadata.exchanges import BindingAdded, ExchangeDeclared, ExchangeEvent
+from raftmq.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, ExchangeEvent, ExchangeRelabelled
 from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.metadata.quota import QuotaEvent
-from raftmq.metadata.users import SessionEnded, UserEvent
+from raftmq.metadata.users import KeyEvent, SessionEnded, UserEvent
 from raftmq.records.state import TopicKind
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 
@@ -76,10 +76,12 @@ def needed_for(event: Event) -> int:
     """The lowest cluster version in which leaders may propose `event`."""
     if isinstance(event, QueueGroupSet):
         return max(2, QUEUE_GROUP_SETTINGS.since(event.settings))
-    if (isinstance(event, ExchangeDeclared) and event.label) or (
-        isinstance(event, BindingAdded) and event.binding.label
+    if isinstance(event, ExchangeDeclared | BindingAdded) and (
+        label := event.binding.label if isinstance(event, BindingAdded) else event.label
     ):
-        return AMQP
+        return SQS if label.startswith(SNS) else AMQP
+    if isinstance(event, ExchangeRelabelled | KeyEvent):
+        return SQS
     if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
         return 2
     if isinstance(event, SessionEnded):

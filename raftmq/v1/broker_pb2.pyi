@@ -1359,6 +1359,7 @@ class GetServerInfoResponse(_message.Message):
     the service Plans; ListConcerns, FindKey and what else the console asks of Monitoring.
     13: `ProduceRequest.record_ids`, `QueueMessage.first_delivery_time_ms`.
     `sqs_settings` of topics, `CreateTopicRequest.leader_node_id`.
+    CreateAccessKey, DeleteAccessKey, ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int
