@@ -70,6 +70,8 @@ class CreateTopic:
     """Created with the topic: name and settings of each."""
     leader: int = 0
     """The node that is to lead all partitions, if it may get replicas. 0: leaders are spread."""
+    despite_absent_nodes: bool = False
+    """It is enough that as many nodes are live as have to be in sync."""
 
 
 @frozen
@@ -115,7 +117,9 @@ def create_topic(image: MetadataImage, request: CreateTopic, policy: TopicPolicy
         )
     _check_total(image, partitions, policy)
     candidates = _candidates(image)
-    placed = led_by(request.leader, candidates, place(candidates, partitions, replicas, image.loads))
+    needed = settings.min_in_sync_replicas if request.despite_absent_nodes else replicas
+    placed = place(_with_absent(candidates, replicas, needed), partitions, replicas, image.loads)
+    placed = led_by(request.leader, candidates, placed)
     created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
     if not request.queue_groups:
         return [created]
@@ -136,10 +140,7 @@ def create_internal_topic(
         return []
     staying = _candidates(image)
     replicas = min(replicas, len(staying))
-    live = [node for node in staying if not node.fenced]
-    if majority(replicas) <= len(live) < replicas:
-        away = [replace(node, fenced=False) for node in staying if node.fenced]
-        staying = live + away[: replicas - len(live)]
+    staying = _with_absent(staying, replicas, majority(replicas))
     # A few dozen names that differ only in a number hash to every second partition. So nodes are chosen for the even
     # partitions first, then for the odd ones: this spreads the partitions in use evenly over the nodes.
     in_turn = [*range(0, partitions, 2), *range(1, partitions, 2)]
@@ -152,6 +153,15 @@ def create_internal_topic(
 def _candidates(image: MetadataImage) -> list[Candidate]:
     """The nodes that may get replicas: those that are not drained."""
     return [Candidate(node.id, node.rack, node.fenced) for node in image.nodes.values() if not node.leaving]
+
+
+def _with_absent(nodes: list[Candidate], replicas: int, needed: int) -> list[Candidate]:
+    """Where too few of `nodes` are live for `replicas`, but `needed` are: as many fenced ones as it takes may get
+    replicas, too."""
+    live = [node for node in nodes if not node.fenced]
+    if not needed <= len(live) < replicas:
+        return nodes
+    return live + [replace(node, fenced=False) for node in nodes if node.fenced][: replicas - len(live)]
 
 
 def _assigned(

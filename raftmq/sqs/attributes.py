@@ -142,7 +142,7 @@ def told(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -> di
         found["RedrivePolicy"] = json.dumps(policy)
     if settings.ordered_by_key:
         found |= {"FifoQueue": "true", **{name: choices[0] for name, choices in _OF_FIFO.items()}}
-    return {**label.texts, **found} | {name: value for name, value in label.texts.items() if name in _OF_FIFO}
+    return found | {name: value for name, value in label.texts.items() if name in _OF_FIFO or name not in found}
 
 
 def changed(settings: QueueSettings, label: Label, given: Mapping[str, str]) -> tuple[QueueSettings, Label]:

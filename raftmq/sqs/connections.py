@@ -85,12 +85,11 @@ class Connection(web.RequestHandler):
 
     async def read(self, request: web.BaseRequest) -> bytes:
         """The body. It takes room as it arrives: to announce one costs others nothing. Raises Refusal, RaftmqError."""
-        content, parts = request.content, self._parts
+        content = request.content
         if (request.content_length or 0) > BODY_BYTES_MAX:
             raise _too_large()
         try:
             if content.is_eof() and content.total_bytes <= SMALL_BYTES:
-                parts.calls.budget.check(0)
                 return content.read_nowait()
             if request.headers.get("Expect", "").lower() == "100-continue" and self.transport is not None:
                 self.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -101,7 +100,7 @@ class Connection(web.RequestHandler):
             raise Refusal("MalformedInput", "The request's body is not what its headers say.") from None
 
     async def _read_slowly(self, request: web.BaseRequest) -> bytes:
-        data, parts = bytearray(), self._parts
+        data = bytearray()
         async with asyncio.timeout(BODY_S):
             async for chunk in request.content.iter_any():
                 data += chunk
@@ -110,7 +109,6 @@ class Connection(web.RequestHandler):
                 if len(data) > SMALL_BYTES:
                     self.expect_room(len(chunk))
                     self._hold(len(data) - self._held)
-        parts.calls.budget.check(0)
         return bytes(data)
 
     def expect_room(self, size: int) -> None:

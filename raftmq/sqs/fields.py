@@ -13,6 +13,8 @@ from raftmq.sqs.refusals import Refusal, invalid, missing
 T = TypeVar("T")
 Json = dict[str, Any]
 ENTRIES_MAX = 10
+VALUES_MAX = 4_000
+"""Of one request. The fullest batch has 600."""
 TEXTS_MAX = 1_000
 """Of a list or a map of texts: no operation has a use for more."""
 FORBIDDEN = re.compile(r"[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
@@ -21,12 +23,26 @@ _ENTRY_ID = re.compile(r"[A-Za-z0-9_-]{1,80}")
 
 
 def json_object(data: bytes | str) -> Json | None:
-    """None: `data` is none."""
+    """None: `data` is none, or has more than `VALUES_MAX` values."""
     try:
-        found = json.loads(data)
+        source = data if isinstance(data, str) else data.decode()
+        found = json.loads(source) if _has_few_values(source) else None
     except (ValueError, RecursionError):
         return None
     return found if isinstance(found, dict) else None
+
+
+def _has_few_values(source: str) -> bool:
+    """Found out before they are made: three bytes of JSON can be seventy in memory. Each value but the first stands
+    behind a comma or a bracket. Those within strings are told apart only where it takes that."""
+    if len(source) < VALUES_MAX or _marks(source) < VALUES_MAX:
+        return True
+    pieces = source.replace("\\\\", "").replace('\\"', "").split('"', 4 * VALUES_MAX)
+    return _marks("".join(pieces[::2])) < VALUES_MAX
+
+
+def _marks(source: str) -> int:
+    return source.count(",") + source.count("[") + source.count("{")
 
 
 def text(ask: Json, name: str) -> str:

@@ -21,6 +21,7 @@ import hmac
 import json
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 
 import structlog
 
@@ -189,7 +190,9 @@ class Mover:
                 for name in sources:
                     if (found := self._due(name)) is not None and (key := (name, found[1].id)) not in self._tasks:
                         self._tasks[key] = tasks.create_task(self._carry_out(*key), name="sqs-move")
-                await cluster.change()
+                with suppress(TimeoutError):  # a leader is known a moment before it leads
+                    async with asyncio.timeout(PAUSE_S if sources else None):
+                        await cluster.change()
 
     def _due(self, name: str) -> tuple[Queue, Move] | None:
         source = queue_in(self._parts.cluster.image, name)

@@ -138,7 +138,7 @@ def _asked(request: web.BaseRequest, body: bytes) -> tuple[str, Json]:
     if name == target or name not in OPERATIONS:
         raise Refusal("InvalidAction", f"The action {shown(target)} is not valid for this endpoint.")
     if (ask := json_object(body or b"{}")) is None:
-        raise Refusal("SerializationException", "The request's body is no JSON object.")
+        raise Refusal("SerializationException", "The request's body is no JSON object, or has far too many values.")
     return name, ask
 
 

@@ -46,13 +46,13 @@ async def receive_message(call: Call, ask: Json) -> Json:
     request.lease.FromMilliseconds(lease_ms_of(visibility_s))
     if queue.is_fifo:
         request.key_run_max = count
+    attempt = fields.text(ask, "ReceiveRequestAttemptId") if queue.is_fifo else ""
     if only_group(queue) is None:
         request.fill = True
     else:
-        attempt = fields.text(ask, "ReceiveRequestAttemptId") if queue.is_fifo else ""
         named = sha256(f"{call.caller}\n{attempt}".encode()).digest() if attempt else os.urandom(16)
         request.partition, request.attempt_id = 0, named.hex()
-    messages = (await _poll(call, queue, request, wait_s)).messages
+    messages = (await _poll(call, queue, request, wait_s, gives_back=bool(request.attempt_id) and not attempt)).messages
     if not messages:
         return {}
     if not visibility_s:
@@ -62,9 +62,12 @@ async def receive_message(call: Call, ask: Json) -> Json:
     return {"Messages": [telling.of(message) for message in messages]}
 
 
-async def _poll(call: Call, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int) -> queue_pb2.ReceiveResponse:
-    """Where the client goes away or the node stops, the leader is asked what it had leased by then, and that is given
-    back: its answer may have been on the way."""
+async def _poll(
+    call: Call, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int, *, gives_back: bool
+) -> queue_pb2.ReceiveResponse:
+    """`gives_back`: where the client goes away or the node stops, the leader is asked what it had leased by then, and
+    that is given back: its answer may have been on the way. Not for a client that names its attempts, and asks again;
+    and for a poll of several partitions the broker does it."""
     parts = call.parts
     if parts.is_closing:
         raise ShuttingDown("this node is shutting down: go on through another one")
@@ -74,7 +77,7 @@ async def _poll(call: Call, queue: Queue, request: queue_pb2.ReceiveRequest, wai
             try:
                 return await _receive(call, queue, request, wait_s)
             except asyncio.CancelledError:
-                if request.attempt_id:  # else the broker does so for each partition
+                if gives_back:
                     release_unused(parts.calls, request, None)
                 raise
             finally:

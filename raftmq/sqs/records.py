@@ -13,7 +13,7 @@ from __future__ import annotations
 import base64
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import blake2b, md5
 
 from raftmq.broker.queues.letter_copies import PREFIX
@@ -240,15 +240,13 @@ def attributes_told(attributes: Attributes) -> Json:
 
 def moved(record: types_pb2.Record, known_by: str) -> types_pb2.Record:
     """A dead letter as a new message again, with the MessageId `known_by`."""
-    copy = types_pb2.Record()
-    for name in ("key", "value"):
-        if record.HasField(name):  # type: ignore[arg-type]
-            setattr(copy, name, getattr(record, name))
-    copy.timestamp_ms, copy.priority = record.timestamp_ms, record.priority
-    kept: Iterable[types_pb2.Header] = (
-        header for header in record.headers if header.name not in (ID, ORIGIN) and not header.name.startswith(PREFIX)
+    copy = types_pb2.Record(
+        key=record.key if record.HasField("key") else None,
+        value=record.value if record.HasField("value") else None,
+        headers=[one for one in record.headers if one.name not in (ID, ORIGIN) and not one.name.startswith(PREFIX)],
+        timestamp_ms=record.timestamp_ms,
+        priority=record.priority,
     )
-    copy.headers.extend(kept)
     copy.headers.add(name=ID, value=known_by.encode())
     return copy
 

@@ -49,6 +49,7 @@ class CreateTopicRequest(_message.Message):
     QUEUE_GROUPS_FIELD_NUMBER: _builtins.int
     SQS_SETTINGS_FIELD_NUMBER: _builtins.int
     LEADER_NODE_ID_FIELD_NUMBER: _builtins.int
+    DESPITE_ABSENT_NODES_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """1 to 249 of a-z, A-Z, 0-9, '.', '_', '-'; not "." or ".."; "__groups" and names that begin with "__raftmq" are taken."""
     partitions: _builtins.int
@@ -78,6 +79,10 @@ class CreateTopicRequest(_message.Message):
     leader_node_id: _builtins.int
     """The node that is to lead all partitions, for a topic whose clients talk to one node. A wish: it is passed over where that node
     is away or drained. 0: leaders are spread over the nodes.
+    """
+    despite_absent_nodes: _builtins.bool
+    """Where fewer nodes are live than the topic has replicas, but as many as have to be in sync: nodes that are away get the other
+    replicas when they are back, and until then the topic bears fewer failures. Unset: NOT_ENOUGH_REPLICAS.
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:
@@ -149,10 +154,11 @@ class CreateTopicRequest(_message.Message):
         queue_groups: _abc.Iterable[Global___NewQueueGroup] | None = ...,
         sqs_settings: _builtins.str = ...,
         leader_node_id: _builtins.int = ...,
+        despite_absent_nodes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "timeout", b"timeout", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "kafka_settings", b"kafka_settings", "leader_node_id", b"leader_node_id", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "queue_groups", b"queue_groups", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "timeout", b"timeout", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "despite_absent_nodes", b"despite_absent_nodes", "kafka_settings", b"kafka_settings", "leader_node_id", b"leader_node_id", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "queue_groups", b"queue_groups", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "timeout", b"timeout", "unused", b"unused", "validate_only", b"validate_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015

@@ -1358,7 +1358,7 @@ class GetServerInfoResponse(_message.Message):
     `ExtendRequest.alone`, the settings of queue groups from `depth_counts_leased` on; ListTemporaryQueues;
     the service Plans; ListConcerns, FindKey and what else the console asks of Monitoring.
     13: `ProduceRequest.record_ids`, `QueueMessage.first_delivery_time_ms`.
-    `sqs_settings` of topics, `CreateTopicRequest.leader_node_id`.
+    `sqs_settings` of topics, `leader_node_id` and `despite_absent_nodes` of CreateTopicRequest.
     CreateAccessKey, DeleteAccessKey, ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
     """
     boot_count: _builtins.int

@@ -194,6 +194,17 @@ class TestCreateTopic:
         assert isinstance(event, TopicCreated)
         assert {replica.node for partition in event.partitions for replica in partition.replicas} == {1, 3}
 
+    def test_despite_absent_nodes_as_many_must_be_live_as_have_to_be_in_sync(self) -> None:
+        image, wish = THREE.replay(NodeFenced(NodeId(2))), CreateTopic("t", 1, leader=3, despite_absent_nodes=True)
+        (event,) = topics.create_topic(image, wish, POLICY)
+        assert isinstance(event, TopicCreated)
+        first, *others = (replica.node for replica in event.partitions[0].replicas)
+        assert (first, sorted(others)) == (3, [1, 2])
+        strict = CreateTopic("t", settings=TopicSettings(min_in_sync_replicas=3), despite_absent_nodes=True)
+        for too_few, asked in ((image, strict), (image.replay(NodeFenced(NodeId(1))), wish)):
+            with pytest.raises(NotEnoughReplicas):
+                topics.create_topic(too_few, asked, POLICY)
+
     def test_a_name_is_given_once(self) -> None:
         image = replayed(THREE, topics.create_topic(THREE, CreateTopic("t"), POLICY))
         error = refused(image)

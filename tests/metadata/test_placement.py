@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from raftmq.errors import NotEnoughReplicas
 from raftmq.ids import NodeId, ReplicaId, StoreId
 from raftmq.metadata.image import Load
-from raftmq.metadata.placement import Assignment, Candidate, place
+from raftmq.metadata.placement import Assignment, Candidate, led_by, place
 
 
 def node(number: int, rack: str = "", *, fenced: bool = False) -> Candidate:
@@ -157,3 +157,11 @@ def test_the_order_of_hashes_does_not_matter() -> None:
         for seed in ("1", "2", "3")
     }
     assert len(answers) == 1
+
+
+@pytest.mark.parametrize(
+    ("wanted", "expected"), [(2, [2, 1, 3]), (4, [4, 2, 3]), (5, [5, 1, 2]), (6, [1, 2, 3]), (0, [1, 2, 3])]
+)
+def test_a_live_node_leads_if_it_is_asked_to_and_no_rack_is_lost(wanted: int, expected: list[int]) -> None:
+    nodes = [node(1, "a"), node(2, "b"), node(3, "c"), node(4, "a"), node(5, "d"), node(6, "a", fenced=True)]
+    assert numbers(led_by(wanted, nodes, [tuple(one.id for one in nodes[:3])])) == [expected]

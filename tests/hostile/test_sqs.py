@@ -1,0 +1,186 @@
+"""Requests that no SDK sends, and clients that take too much, at a real node's port for SQS: a refusal that blames the
+sender, and the node goes on."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.config import ClusterConfig
+from raftmq.config.models import Limits
+from raftmq.ids import NodeId
+from raftmq.sqs.operations import OPERATIONS
+from raftmq.testkit import launcher
+from tests.amqp.client import until
+from tests.integration.clusters import end, free_ports
+from tests.sqs.speaker import Refused, arn, redrive, refused, speaking
+
+pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
+
+MIB = 2**20
+JUNK = (None, True, -1, 2**70, 1.5, "", "\ud800", "x" * 300, [[]], {"\ud800": {}})
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
+    *ports, sqs = free_ports(4)
+    entry = launcher.entry(1, tmp_path_factory.mktemp("sqs"), tuple(ports), sqs_port=sqs)
+    running = LocalCluster(ClusterConfig(cluster="one", nodes=(entry,), limits=Limits(produce_memory_bytes=MIB)))
+    try:
+        await running.start_all()
+        await running.wait_ready()
+        yield running
+        assert "bug" not in running.log_file(NodeId(1)).read_text()
+    finally:
+        await end(running)
+
+
+def spoiled(value: Any) -> Iterator[Any]:
+    """`value`, with each of its parts in turn replaced by each piece of junk."""
+    for key, part in value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ():
+        for other in (*JUNK, *spoiled(part)):
+            copy = value.copy()
+            copy[key] = other
+            yield copy
+
+
+def good_requests(handle: str) -> dict[str, dict[str, Any]]:
+    """With all parameters that are looked at."""
+    queue, line, source = {"QueueUrl": "q"}, {"QueueUrl": "line.fifo"}, {"SourceArn": arn("dead")}
+    text, page = {"DataType": "String", "StringValue": "x"}, {"MaxResults": 1, "NextToken": "YQ=="}
+    message = {
+        "MessageBody": "x", "DelaySeconds": 0, "MessageGroupId": "g", "MessageDeduplicationId": "d",
+        "MessageAttributes": {"a": {"DataType": "Binary", "BinaryValue": "YQ=="}},
+        "MessageSystemAttributes": {"AWSTraceHeader": text},
+    }  # fmt: skip
+    hidden = {"ReceiptHandle": handle, "VisibilityTimeout": 60}
+    return {
+        "CreateQueue": {"QueueName": "q", "Attributes": {"RedrivePolicy": redrive("dead", 9)}, "tags": {"a": "b"}},
+        "GetQueueUrl": {"QueueName": "q"},
+        "ListQueues": {"QueueNamePrefix": "q", **page},
+        "ListDeadLetterSourceQueues": queue | page,
+        "GetQueueAttributes": queue | {"AttributeNames": ["All"]},
+        "SetQueueAttributes": queue | {"Attributes": {"Policy": "{}"}},
+        "ListQueueTags": queue,
+        "TagQueue": queue | {"Tags": {"a": "b"}},
+        "UntagQueue": queue | {"TagKeys": ["a"]},
+        "SendMessage": line | message,
+        "SendMessageBatch": line | {"Entries": [{"Id": "a", **message}]},
+        "ReceiveMessage": line | {
+            "MaxNumberOfMessages": 1, "WaitTimeSeconds": 0, "VisibilityTimeout": 0, "ReceiveRequestAttemptId": "a",
+            "AttributeNames": ["All"], "MessageAttributeNames": ["All"], "MessageSystemAttributeNames": ["All"],
+        },
+        "ChangeMessageVisibility": queue | hidden,
+        "ChangeMessageVisibilityBatch": queue | {"Entries": [{"Id": "a", **hidden}]},
+        "DeleteMessage": queue | {"ReceiptHandle": handle},
+        "DeleteMessageBatch": queue | {"Entries": [{"Id": "a", "ReceiptHandle": handle}]},
+        "StartMessageMoveTask": source | {"DestinationArn": arn("q"), "MaxNumberOfMessagesPerSecond": 1},
+        "ListMessageMoveTasks": source | {"MaxResults": 1},
+        "CancelMessageMoveTask": {"TaskHandle": "e30="},
+        "AddPermission": queue,
+        "RemovePermission": queue,
+        "PurgeQueue": queue,
+        "DeleteQueue": queue,
+    }  # fmt: skip
+
+
+async def test_junk_in_any_parameter_is_the_senders_fault(node: LocalCluster) -> None:
+    async with speaking(node) as sqs:
+        await sqs.create("line.fifo")
+        await sqs.send(await sqs.create("q", RedrivePolicy=redrive(await sqs.create("dead"), 9)), "x")
+        requests = good_requests((await sqs.receive("q", VisibilityTimeout=3_600))[0]["ReceiptHandle"])
+        assert requests.keys() == OPERATIONS.keys()
+        wrong, never_good = [], set(requests)
+        for operation, good in requests.items():
+            for request in (good, *spoiled(good)):
+                try:
+                    await sqs.post(operation, json.dumps(request).encode())
+                    never_good.discard(operation)
+                except Refused as refusal:
+                    if refusal.status >= 500 or len(refusal.text) > 500:
+                        wrong.append((operation, request, refusal))
+    assert (wrong, never_good) == ([], {"AddPermission", "RemovePermission", "CancelMessageMoveTask"})
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"[]",
+        b"{",
+        b'{"a":"\xff"}',
+        b'{"a":' + b"[" * 3_000,
+        b'{"a":%b}' % (b"9" * 9_999),
+        b'{"a":[%b0]}' % (b"{}," * MIB),
+    ],
+    ids=["a list", "cut short", "no UTF-8", "deep", "a long number", "a million values"],
+)
+async def test_bodies_that_are_not_read(node: LocalCluster, body: bytes) -> None:
+    async with speaking(node) as sqs:
+        assert await refused(sqs.post("ListQueues", body)) == "SerializationException"
+
+
+@asynccontextmanager
+async def sent(node: LocalCluster, data: bytes) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.config.nodes[0].sqs_port)
+    writer.write(data)
+    try:
+        yield reader, writer
+    finally:
+        writer.transport.abort()
+        with suppress(OSError):
+            await writer.wait_closed()
+
+
+def head(*lines: str, target: str = "AmazonSQS.ListQueues") -> bytes:
+    return "\r\n".join(("POST / HTTP/1.1", "Host: localhost", f"X-Amz-Target: {target}", *lines, "\r\n")).encode()
+
+
+HEADS = {
+    "no HTTP": (b"AMQP\0\0\x09\x01\r\n\r\n", 400),
+    "a header without end": (head("A: " + "a" * 9_000), 400),
+    "many headers": (head(*(f"A{number}: a" for number in range(100))), 400),
+    "another service": (head(target="DynamoDB_20120810.ListTables"), 400),
+    "a page in a browser": (head("Origin: null"), 403),
+    "a terabyte": (head(f"Content-Length: {2**40}"), 413),
+    "chunks without end": (head("Transfer-Encoding: chunked") + b"600000\r\n" + bytes(6 * MIB), 413),
+    "a compressed body": (head("Content-Encoding: deflate", "Content-Length: 4") + b"\xab\xae\5\0", 400),
+    "one who asks first": (head("Expect: 100-continue", "Content-Length: 2"), 100),
+}
+
+
+@pytest.mark.parametrize("what", HEADS)
+async def test_it_is_answered_with_its_status(node: LocalCluster, what: str) -> None:
+    data, status = HEADS[what]
+    async with sent(node, data) as (reader, _):
+        assert int((await reader.readline()).split()[1]) == status
+
+
+async def test_unfinished_bodies_keep_only_large_requests_out_and_only_while_they_last(node: LocalCluster) -> None:
+    large = b"{}" + b" " * (MIB // 2)
+    async with speaking(node) as sqs, AsyncExitStack() as stack:
+
+        async def outcome() -> str:
+            try:
+                await sqs.post("ListQueues", large)
+            except Refused as refusal:
+                return refusal.name
+            return ""
+
+        async def passes() -> bool:
+            return not await outcome()
+
+        await until(passes)
+        _, writer = await stack.enter_async_context(sent(node, head(f"Content-Length: {4 * MIB}") + bytes(MIB)))
+        await writer.drain()
+        await sqs.ask("ListQueues")
+        assert await until(outcome) == "RequestThrottled"
+        await sqs.ask("ListQueues")
+        await stack.aclose()
+        await until(passes)

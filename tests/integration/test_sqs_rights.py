@@ -1,0 +1,115 @@
+"""What users may do at the port for SQS, on a closed node. They are known by their certificates."""
+
+from __future__ import annotations
+
+import json
+import ssl
+from pathlib import Path
+
+import pytest
+
+import raftmq
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.client import AccessRule
+from raftmq.config import load
+from raftmq.config.certificates import Folder, make
+from raftmq.sqs.label import label_of
+from raftmq.tls.authority import Authority
+from tests.integration.clusters import end, free_ports
+from tests.integration.test_sqs import bodies, comes_to, status_of
+from tests.sqs.speaker import Speaker, arn, redrive, refused, speaking
+from tests.tls.files import write_client
+
+pytestmark = pytest.mark.integration
+
+CONFIG = """
+cluster: closed
+nodes: [{{id: 1, client_port: {}, peer_port: {}, http_port: {}, sqs_port: {}, data: n1}}]
+tls:
+permissions: {{administrators: [admin]}}
+"""
+RULES = [
+    AccessRule("ann", "topic", "anns-*", allow=("create", "read", "write", "alter")),
+    AccessRule("ann", "topic", "seen", allow=("describe",)),
+    AccessRule("ann", "group", "sqs", allow=("read", "alter")),
+]
+
+
+def certified(folder: Path, user: str) -> ssl.SSLContext:
+    context = ssl.create_default_context(cafile=folder / "certs" / "ca.pem")
+    context.load_cert_chain(folder / "certs" / f"{user}.pem")
+    return context
+
+
+async def operations_need_what_the_same_calls_of_grpc_need(ann: Speaker, admin: Speaker) -> None:
+    for name in ("hidden", "seen"):
+        await admin.send(await admin.create(name), "secret")
+    await ann.create("anns-work", RedrivePolicy=redrive(await ann.create("anns-dead"), 1))
+    await ann.create("seen")
+    assert [url.rpartition("/")[2] for url in (await ann.ask("ListQueues"))["QueueUrls"]] == [
+        "anns-dead", "anns-work", "seen",
+    ]  # fmt: skip
+    for asked in (ann.receive("hidden"), ann.send("hidden", "x"), ann.ask("ListQueueTags", "hidden")):
+        assert await refused(asked) == "QueueDoesNotExist"
+    for asked in (
+        ann.receive("seen"), ann.send("seen", "x"), ann.ask("TagQueue", "seen", Tags={"a": "b"}), ann.create("new"),
+        ann.ask("SetQueueAttributes", "seen", Attributes={"VisibilityTimeout": "1"}),
+        ann.ask("PurgeQueue", "anns-work"),
+        ann.ask("DeleteQueue", "anns-work"), ann.create("anns-trick", RedrivePolicy=redrive("seen", 1)),
+        ann.ask("SetQueueAttributes", "anns-work", Attributes={"MessageRetentionPeriod": "60"}),
+        ann.ask("StartMessageMoveTask", SourceArn=arn("anns-dead"), DestinationArn=arn("seen")),
+    ):  # fmt: skip
+        assert await refused(asked) == "AccessDenied"
+
+
+async def move_tasks_have_the_rights_of_who_started_them(ann: Speaker, client: raftmq.Client) -> None:
+    await ann.send("anns-dead", "mine")
+    await ann.ask("StartMessageMoveTask", SourceArn=arn("anns-dead"), DestinationArn=arn("anns-work"))
+    await comes_to(status_of, ann, "anns-dead", value="COMPLETED")
+    [moved] = await ann.receive("anns-work")
+    assert (moved["Body"], moved["Attributes"]["SenderId"]) == ("mine", "ann")
+
+    async with client.producer("anns-dead") as producer:
+        await producer.send(b"smuggled", headers=[("raftmq-dead-letter-topic", b"seen")])
+    await ann.ask("StartMessageMoveTask", SourceArn=arn("anns-dead"))
+    await comes_to(status_of, ann, "anns-dead", value="FAILED")
+    assert "may not write" in (await ann.task("anns-dead"))["FailureReason"]
+
+    label = label_of((await client.admin.describe_topic("anns-dead")).sqs_settings)
+    forged = label.moves[0].model_copy(update={"id": "forged", "status": "RUNNING", "user": "admin", "seal": "ä"})
+    await client.admin.alter_topic("anns-dead", sqs_settings=label.model_copy(update={"moves": (forged,)}).text)
+    await comes_to(status_of, ann, "anns-dead", value="FAILED")
+    assert "no user has started" in (await ann.task("anns-dead"))["FailureReason"]
+
+
+async def test_rights_and_the_audit_log(tmp_path: Path) -> None:
+    file, certificates = tmp_path / "cluster.yml", tmp_path / "certs"
+    file.write_text(CONFIG.format(*free_ports(4)))
+    config = load(file)
+    assert config.tls is not None
+    make(Folder(config, config.tls))
+    write_client(certificates / "ann.pem", Authority.load(certificates / "ca.pem", certificates / "ca.key"), "ann")
+    cluster = LocalCluster(config, config_file=file)
+    try:
+        await cluster.start_all()
+        await cluster.wait_ready()
+        async with (
+            raftmq.connect(cluster.bootstrap, tls=certificates / "admin.pem") as client,
+            raftmq.connect(cluster.bootstrap, tls=certificates / "ann.pem") as anns_client,
+            speaking(cluster, tls=certified(tmp_path, "ann")) as ann,
+            speaking(cluster, tls=certified(tmp_path, "admin")) as admin,
+        ):
+            await client.admin.add_rules(RULES)
+            await operations_need_what_the_same_calls_of_grpc_need(ann, admin)
+            await move_tasks_have_the_rights_of_who_started_them(ann, anns_client)
+            assert bodies(await admin.receive("seen")) == ["secret"]
+        await cluster.stop_all()
+    finally:
+        await end(cluster)
+    lines = map(json.loads, (tmp_path / "n1" / "audit.jsonl").read_text().splitlines())
+    noted = {(line["method"], line["resources"][0], line["outcome"]) for line in lines if line["caller"] == "ann"}
+    assert noted >= {
+        ("Admin.CreateTopic", "topic anns-work", "OK"),
+        ("Admin.AlterTopic", "topic seen", "PERMISSION_DENIED"),
+        ("Admin.DeleteTopic", "topic anns-work", "PERMISSION_DENIED"),
+    }
