@@ -1,0 +1,363 @@
+"""The port for SQS's clients, on real nodes. Queues are made through node 1, which leads them then."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hashlib
+import sys
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+import raftmq
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.ids import NodeId
+from tests.amqp.client import connected, until
+from tests.integration.test_exchanges import EXAMPLES
+from tests.integration.test_kafka_suites import run
+from tests.sqs.speaker import Json, Speaker, arn, entries, metric, redrive, refused, speaking
+
+pytestmark = pytest.mark.integration
+
+HOUR = 3_600
+
+
+@pytest.fixture
+async def sqs(cluster: LocalCluster) -> AsyncIterator[Speaker]:
+    async with speaking(cluster, 1) as speaker:
+        yield speaker
+    assert not any("sqs port failed" in cluster.log_file(node).read_text() for node in cluster.nodes)
+
+
+@pytest.fixture
+async def other(cluster: LocalCluster) -> AsyncIterator[Speaker]:
+    async with speaking(cluster, 2) as speaker:
+        yield speaker
+
+
+@pytest.fixture
+async def client(cluster: LocalCluster) -> AsyncIterator[raftmq.Client]:
+    async with raftmq.connect(cluster.bootstrap) as opened:
+        yield opened
+
+
+def bodies(messages: list[Json]) -> list[str]:
+    return [message["Body"] for message in messages]
+
+
+async def comes_to(ask: Any, *arguments: Any, value: object) -> None:
+    async def holds() -> bool:
+        return bool(await ask(*arguments) == value)
+
+    await until(holds)
+
+
+async def status_of(sqs: Speaker, source: str) -> str:
+    return str((await sqs.task(source))["Status"])
+
+
+async def dead_letters(sqs: Speaker, client: raftmq.Client, count: int) -> list[str]:
+    """So many in the queue "dead", as if they had come from "work"."""
+    await sqs.create("work", RedrivePolicy=redrive(await sqs.create("dead"), 1))
+    texts = [f"{number:03}" for number in range(count)]
+    async with client.producer("dead") as producer:
+        origin = [("raftmq-dead-letter-topic", b"work")]
+        await producer.send_batch([raftmq.NewRecord(text.encode(), None, origin) for text in texts])
+    return texts
+
+
+# -- messages ----------------------------------------------------------------------------------------------------------
+
+
+async def test_a_message_is_the_same_at_every_node(sqs: Speaker, other: Speaker) -> None:
+    attributes = {
+        "kind": {"DataType": "String", "StringValue": "söck"},
+        "price": {"DataType": "Number.cents", "StringValue": "-1.5e3"},
+        "photo": {"DataType": "Binary", "BinaryValue": base64.b64encode(bytes(range(256)) * 600).decode()},
+    }
+    queue = await sqs.create("orders")
+    sent = await other.ask("SendMessage", queue, MessageBody="häkeln \U0001f9e6", MessageAttributes=attributes)
+    [got] = await sqs.receive(queue)
+    assert (got["Body"], got["MessageAttributes"]) == ("häkeln \U0001f9e6", attributes)
+    assert got["MD5OfBody"] == sent["MD5OfMessageBody"] == hashlib.md5(got["Body"].encode()).hexdigest()
+    assert (got["MessageId"], got["MD5OfMessageAttributes"]) == (sent["MessageId"], sent["MD5OfMessageAttributes"])
+    await other.delete(queue, got)
+    await sqs.delete(queue, got)
+    assert await sqs.counts(queue) == (0, 0, 0)
+
+
+async def test_a_batch_is_one_append_and_a_bad_entry_fails_alone(sqs: Speaker, client: raftmq.Client) -> None:
+    queue = await sqs.create("orders", MaximumMessageSize=1_024)
+    rows = [{"MessageBody": "a"}, {"MessageBody": "\0"}, {"MessageBody": "x" * 1_025}, {"MessageBody": "b"}]
+    said = await sqs.ask("SendMessageBatch", queue, Entries=entries([*rows, {"MessageBody": "c", "DelaySeconds": 900}]))
+    assert [one["Id"] for one in said["Successful"]] == ["0", "3", "4"]
+    assert [one["Code"] for one in said["Failed"]] == ["InvalidMessageContents", "InvalidParameterValue"]
+    assert await sqs.counts(queue) == (2, 0, 1)
+    got = await sqs.receive(queue)
+    assert (bodies(got), len({one["Attributes"]["SentTimestamp"] for one in got})) == (["a", "b"], 1)
+    assert (await client.admin.describe_topic(queue)).partitions[0].replicas[0] == 1
+
+
+async def test_the_largest_message_gets_through_and_to_its_dead_letter_queue(sqs: Speaker, other: Speaker) -> None:
+    queue, body = await sqs.create("work", RedrivePolicy=redrive(await sqs.create("dead"), 1)), "ä" * 2**19
+    await other.send(queue, body)
+    assert bodies(await other.receive(queue, VisibilityTimeout=0)) == [body]
+    assert bodies(await sqs.receive("dead", wait=20)) == [body]
+    assert await refused(sqs.ask("SendMessage", queue, MessageBody=body + "x")) == "InvalidParameterValue"
+    assert await refused(sqs.send(queue, body, "x")) == "BatchRequestTooLong"
+
+
+async def test_each_message_is_hidden_for_its_own_time(sqs: Speaker, other: Speaker) -> None:
+    queue = await sqs.create("orders", VisibilityTimeout=HOUR)
+    await sqs.send(queue, "a", "b", "c")
+    a, b, c = await sqs.receive(queue)
+    changes = [{"ReceiptHandle": a["ReceiptHandle"], "VisibilityTimeout": 2 * HOUR}, {"ReceiptHandle": "x"}]
+    changes += [{"ReceiptHandle": one["ReceiptHandle"], "VisibilityTimeout": 0} for one in (b, c)]
+    said = await other.ask("ChangeMessageVisibilityBatch", queue, Entries=entries(changes))
+    assert [one["Id"] for one in said["Failed"]] == ["1"]
+    await sqs.delete(queue, c)  # late, but nobody else has it
+    [again] = await sqs.receive(queue)
+    assert (again["MessageId"], again["Attributes"]["ApproximateReceiveCount"]) == (b["MessageId"], "2")
+    first = "ApproximateFirstReceiveTimestamp"
+    assert again["Attributes"][first] == b["Attributes"][first]
+    await sqs.delete(queue, b)  # too late: it succeeds, and does nothing
+    assert await refused(sqs.hide(queue, b, 5)) == "MessageNotInflight"
+    assert await sqs.counts(queue) == (0, 2, 0)
+
+
+async def test_a_handle_is_good_in_no_other_queue(sqs: Speaker) -> None:
+    for queue in ("one", "two"):
+        await sqs.send(await sqs.create(queue, VisibilityTimeout=0), "x")
+    [got], _ = await sqs.receive("one"), await sqs.receive("two")
+    assert await refused(sqs.delete("two", got)) == "ReceiptHandleIsInvalid"
+    await sqs.ask("DeleteQueue", "one")
+    await sqs.send(await sqs.create("one"), "x")
+    assert await refused(sqs.delete("one", got)) == "ReceiptHandleIsInvalid"
+    assert (await sqs.counts("one"), await sqs.counts("two")) == ((1, 0, 0), (1, 0, 0))
+
+
+async def test_a_purge_takes_what_is_in_flight_or_delayed_too(sqs: Speaker, other: Speaker) -> None:
+    queue = await sqs.create("orders")
+    await sqs.send(queue, "later", DelaySeconds=900)
+    await sqs.send(queue, "a", "b")
+    [held] = await sqs.receive(queue, 1)
+    await other.ask("PurgeQueue", queue)
+    await sqs.send(queue, "new")
+    await sqs.delete(queue, held)
+    assert await sqs.counts(queue) == (1, 0, 0)
+
+
+async def test_fifo_queues_keep_groups_in_order_and_take_an_id_once(sqs: Speaker, other: Speaker) -> None:
+    queue = await sqs.create("line.fifo", ContentBasedDeduplication="true", VisibilityTimeout=HOUR)
+    first = await sqs.send(queue, "1", "2", "1", "3", MessageGroupId="a")
+    [again] = await other.send(queue, "2", MessageGroupId="a")
+    await sqs.send(queue, "4", "other content", MessageGroupId="b", MessageDeduplicationId="same")
+    told = [(one["MessageId"], one["SequenceNumber"]) for one in (*first, again)]
+    assert (told[2], told[4]) == (told[0], told[1])
+    held = await other.receive(queue, 2)
+    assert [(one["MessageId"], one["Attributes"]["SequenceNumber"]) for one in held] == told[:2]
+    assert bodies(await sqs.receive(queue)) == ["4"]
+    for message in held:
+        await sqs.delete(queue, message)
+    [last] = await sqs.receive(queue, ReceiveRequestAttemptId="lost")
+    assert (last["Body"], [last]) == ("3", await other.receive(queue, ReceiveRequestAttemptId="lost"))
+    await sqs.hide(queue, last, 0)
+    assert bodies(await sqs.receive(queue)) == ["3"]
+    assert await refused(sqs.delete(queue, last)) == "InvalidParameterValue"
+
+
+async def test_ids_may_count_for_each_group(sqs: Speaker) -> None:
+    queue = await sqs.create("line.fifo", DeduplicationScope="messageGroup")
+    for group in "aab":
+        await sqs.send(queue, group, MessageGroupId=group * 128, MessageDeduplicationId="d" * 128)
+    assert bodies(await sqs.receive(queue)) == ["a", "b"]
+
+
+# -- polls -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("node", [1, 2])
+async def test_many_polls_wait_and_those_whose_clients_left_take_nothing(
+    cluster: LocalCluster, sqs: Speaker, node: int
+) -> None:
+    queue = await sqs.create("orders", VisibilityTimeout=HOUR)
+    async with speaking(cluster, node) as crowd:
+
+        async def poll() -> list[Json]:
+            return list(await until(lambda: crowd.receive(queue, 1, 20)))
+
+        polls = [asyncio.create_task(poll()) for _ in range(150)]
+        await comes_to(metric, cluster, node, "polls", value=150)
+        for leaving in polls[5:]:
+            leaving.cancel()
+        await sqs.send(queue, *"0123456789")
+        got = [message for answer in await asyncio.gather(*polls[:5]) for message in answer]
+    await comes_to(sqs.counts, queue, value=(5, 5, 0))
+    got += await sqs.receive(queue)
+    assert sorted(bodies(got)) == list("0123456789")
+
+
+async def test_a_node_that_stops_answers_its_polls(cluster: LocalCluster, sqs: Speaker, other: Speaker) -> None:
+    queue = await sqs.create("orders")
+    poll = asyncio.create_task(other.receive(queue, wait=20))
+    await comes_to(metric, cluster, 2, "polls", value=1)
+    await cluster.stop(NodeId(2))
+    assert await poll == []
+    await sqs.send(queue, "x")
+    assert bodies(await sqs.receive(queue, wait=20)) == ["x"]
+
+
+async def test_calls_go_on_under_the_next_leader(cluster: LocalCluster, sqs: Speaker, other: Speaker) -> None:
+    queue = await sqs.create("line.fifo", ContentBasedDeduplication="true", VisibilityTimeout=HOUR)
+    await sqs.send(queue, "before", MessageGroupId="a")
+    [held] = await other.receive(queue)
+    poll = asyncio.create_task(until(lambda: other.receive(queue, wait=20)))
+    await comes_to(metric, cluster, 2, "polls", value=1)
+    cluster.pause(NodeId(1))
+    try:
+        await other.send(queue, "before", "after", MessageGroupId="a")
+        await other.delete(queue, held)
+        assert bodies(await poll) == ["after"]
+    finally:
+        cluster.resume(NodeId(1))
+
+
+async def test_a_paused_queue_is_empty(sqs: Speaker, client: raftmq.Client) -> None:
+    await sqs.send(await sqs.create("orders"), "x")
+    await client.queues.alter_group("orders", "sqs", paused=True)
+    assert await sqs.counts("orders") == (1, 0, 0)
+    assert await sqs.receive("orders") == []
+
+
+# -- queues ------------------------------------------------------------------------------------------------------------
+
+
+async def test_changes_through_two_nodes_at_once_are_all_kept(sqs: Speaker, other: Speaker) -> None:
+    queue, tags = await sqs.create("orders"), {f"tag {number}": "ä" for number in range(6)}
+    attributes = {"VisibilityTimeout": "7", "MessageRetentionPeriod": "99", "DelaySeconds": "3"}
+    changes = [("TagQueue", {"Tags": dict([pair])}) for pair in tags.items()]
+    changes += [("SetQueueAttributes", {"Attributes": dict([pair])}) for pair in attributes.items()]
+    await asyncio.gather(*((sqs, other)[at % 2].ask(name, queue, **ask) for at, (name, ask) in enumerate(changes)))
+    assert (await other.ask("ListQueueTags", queue))["Tags"] == tags
+    assert (await sqs.attributes(queue)).items() >= attributes.items()
+
+
+async def test_queues_are_made_once_found_and_listed(sqs: Speaker, other: Speaker, client: raftmq.Client) -> None:
+    await client.admin.create_topic("a-log", partitions=1)
+    await asyncio.gather(sqs.create("a1", DelaySeconds=5), other.create("a1", DelaySeconds=5), sqs.create("a2"))
+    assert await refused(other.create("a1", DelaySeconds=6)) == "QueueNameExists"
+    assert await refused(other.create("b", RedrivePolicy=redrive("a-log", 1))) == "InvalidParameterValue"
+    page = await other.ask("ListQueues", QueueNamePrefix="a", MaxResults=1)
+    rest = await other.ask("ListQueues", MaxResults=1, NextToken=page["NextToken"])
+    url = (await other.ask("GetQueueUrl", QueueName="a2"))["QueueUrl"]
+    assert (page["QueueUrls"], rest) == ([url[:-1] + "1"], {"QueueUrls": [url]})
+    await other.ask("DeleteQueue", url)
+    assert await refused(sqs.ask("GetQueueUrl", QueueName="a2")) == "QueueDoesNotExist"
+    assert await refused(sqs.ask("DeleteQueue", "a-log")) == "QueueDoesNotExist"
+
+
+async def test_other_protocols_have_the_same_queue(cluster: LocalCluster, sqs: Speaker, client: raftmq.Client) -> None:
+    queue = await sqs.create("orders")
+    await client.queues.alter_group(queue, "sqs", lease_ms=77_000)
+    assert (await sqs.attributes(queue))["VisibilityTimeout"] == "77"
+    await sqs.send(queue, "sock", MessageAttributes={"size": {"DataType": "Number", "StringValue": "43"}})
+    async with client.queue(queue, "sqs") as worker:
+        message = await worker.get(60_000)
+        assert message is not None
+        assert (message.value, dict(message.headers)["size"]) == (b"sock", b"43")
+        await message.ack()
+    async with client.producer(queue) as producer, connected(cluster) as rabbit:
+        await producer.send(b"\xff\0", headers=[("raw", b"\xff"), ("no name", b"x")])
+        await rabbit.publish(queue, b"text", headers={"shop": "eu"})
+    binary, text = await sqs.receive(queue)
+    assert (binary["Body"], binary["MD5OfBody"]) == ("/wA=", hashlib.md5(b"/wA=").hexdigest())
+    assert binary["MessageAttributes"] == {
+        "raw": {"DataType": "Binary", "BinaryValue": "/w=="},
+        "raftmq-body-encoding": {"DataType": "String", "StringValue": "base64"},
+    }
+    assert (text["Body"], text["MessageAttributes"]["shop"]["StringValue"]) == ("text", "eu")
+    assert "amqp" not in text["MessageAttributes"]
+
+
+async def test_a_topic_becomes_a_queue_and_outlives_it(sqs: Speaker, client: raftmq.Client) -> None:
+    await client.admin.create_topic("shop.events", partitions=3)
+    async with client.producer("shop.events") as producer:
+        await asyncio.gather(*(producer.send(b"%d" % number, key=b"%d" % number) for number in range(6)))
+    queue = await sqs.create("shop.events")
+    await sqs.send(queue, "6", "7")
+    got: list[Json] = []
+    while len(got) < 8:
+        got += await sqs.receive(queue, wait=20)
+    assert (sorted(bodies(got)), len({one["MessageId"] for one in got})) == (list("01234567"), 8)
+    handles = entries([{"ReceiptHandle": one["ReceiptHandle"]} for one in got])
+    assert (await sqs.ask("DeleteMessageBatch", queue, Entries=handles))["Failed"] == []
+    await sqs.ask("DeleteQueue", queue)
+    assert await sqs.ask("ListQueues") == {}
+    assert sum(one.high_watermark - one.log_start_offset for one in await client.list_offsets(queue)) == 8
+
+
+# -- dead letters ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", ["", ".fifo"])
+async def test_a_dead_letter_keeps_its_id_there_and_back(sqs: Speaker, other: Speaker, kind: str) -> None:
+    dead = await sqs.create(f"dead{kind}")
+    work = await sqs.create(f"work{kind}", RedrivePolicy=redrive(dead, 2), VisibilityTimeout=0)
+    more = {"MessageGroupId": "g", "MessageDeduplicationId": "d"} if kind else {}
+    await sqs.send(work, "fine", **(more and more | {"MessageDeduplicationId": "c"}))
+    await sqs.delete(work, (await sqs.receive(work))[0])
+    [sent] = await sqs.send(work, "poison", **more)
+    assert [bodies(await sqs.receive(work, wait=20)) for _ in range(2)] == [["poison"]] * 2
+    [letter] = await sqs.receive(dead, wait=20, VisibilityTimeout=0)
+    assert (letter["MessageId"], letter["Attributes"]["DeadLetterQueueSourceArn"]) == (sent["MessageId"], arn(work))
+    assert len((await sqs.ask("ListDeadLetterSourceQueues", dead))["queueUrls"]) == 1
+    assert await refused(sqs.ask("StartMessageMoveTask", SourceArn=arn(work))) == "InvalidParameterValue"
+    await other.ask("StartMessageMoveTask", SourceArn=arn(dead))
+    await comes_to(status_of, other, dead, value="COMPLETED")
+    [back] = await sqs.receive(work)
+    assert (back["MessageId"], back["Attributes"]["ApproximateReceiveCount"]) == (sent["MessageId"], "1")
+    assert "DeadLetterQueueSourceArn" not in back["Attributes"]
+    assert ((await sqs.task(dead))["ApproximateNumberOfMessagesMoved"], await sqs.counts(dead)) == (1, (0, 0, 0))
+
+
+async def test_a_move_task_is_cancelled_through_another_node_or_fails(
+    sqs: Speaker, other: Speaker, client: raftmq.Client
+) -> None:
+    await dead_letters(sqs, client, 300)
+    handle = await sqs.ask("StartMessageMoveTask", SourceArn=arn("dead"), MaxNumberOfMessagesPerSecond=1)
+    assert await refused(other.ask("StartMessageMoveTask", SourceArn=arn("dead"))) == "InvalidParameterValue"
+    assert (await other.task("dead")).items() >= {**handle, "ApproximateNumberOfMessagesToMove": 300}.items()
+    assert (await other.ask("CancelMessageMoveTask", **handle))["ApproximateNumberOfMessagesMoved"] < 300
+    assert await refused(sqs.ask("CancelMessageMoveTask", **handle)) == "ResourceNotFoundException"
+    await sqs.send("dead", "from nowhere")
+    await sqs.ask("StartMessageMoveTask", SourceArn=arn("dead"))
+    await comes_to(status_of, other, "dead", value="FAILED")
+    failed, cancelled = (await sqs.ask("ListMessageMoveTasks", SourceArn=arn("dead"), MaxResults=10))["Results"]
+    assert (failed["FailureReason"].partition(":")[0], cancelled["Status"]) == (
+        "CouldNotDetermineMessageSource", "CANCELLED",
+    )  # fmt: skip
+    await comes_to(sqs.counts, "dead", value=(1, 0, 0))
+    assert await sqs.counts("work") == (300, 0, 0)
+
+
+async def test_a_move_task_outlives_its_node_and_leaves_later_messages(
+    cluster: LocalCluster, sqs: Speaker, other: Speaker, client: raftmq.Client
+) -> None:
+    texts = await dead_letters(sqs, client, 30)
+    await sqs.ask("StartMessageMoveTask", SourceArn=arn("dead"), MaxNumberOfMessagesPerSecond=10)
+    await sqs.send("dead", "later")
+    got = await other.receive("work", wait=20, VisibilityTimeout=HOUR)
+    await cluster.kill(NodeId(1))
+    await comes_to(status_of, other, "dead", value="COMPLETED")
+    while more := await other.receive("work", VisibilityTimeout=HOUR):
+        got += more
+    assert sorted(bodies(got)) == texts
+    assert bodies(await other.receive("dead", wait=20)) == ["later"]
+
+
+async def test_the_example_with_boto3(cluster: LocalCluster) -> None:
+    endpoint = f"http://127.0.0.1:{cluster.config.nodes[0].sqs_port}"
+    said = await run([sys.executable, "sqs_orders.py", endpoint], EXAMPLES, AWS_EC2_METADATA_DISABLED="true")
+    assert said.splitlines() == ["packed order 1", "packed order 3", "gave up order 2", "packed order 2"]
