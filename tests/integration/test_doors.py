@@ -1,13 +1,14 @@
 """Every port of a closed node, with all that can be asked there, by strangers, a user without rights, and who has them.
 
 Nothing here is listed by hand: ports come from the configuration, methods from the descriptors, routes from the pages,
-and the requests of Kafka and AMQP from their tables. A port that is new has to get a walk.
+and the requests of Kafka, AMQP, SQS and SNS from their tables. A port that is new has to get a walk.
 """
 
 from __future__ import annotations
 
 import asyncio
 import io
+import json
 import ssl
 import struct
 from collections.abc import AsyncIterator, Iterator
@@ -15,10 +16,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlencode
 
 import aiohttp
 import grpc
 import pytest
+from botocore.auth import SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
 from google.protobuf import json_format
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
@@ -29,6 +34,7 @@ import raftmq
 from raftmq.amqp import methods as amqp
 from raftmq.broker.methods import full_name, services
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.client import AccessKey
 from raftmq.config import load
 from raftmq.config.certificates import Folder, make
 from raftmq.console.pages import Console
@@ -41,6 +47,8 @@ from raftmq.observe.observed import NodeParts
 from raftmq.observe.pages import Pages
 from raftmq.records.wire import varint
 from raftmq.rpc.interceptor import CallCounts
+from raftmq.sqs import operations as sqs
+from raftmq.sqs.sns import operations as sns
 from raftmq.tls.authority import Authority
 from tests.amqp.client import Closed, dialled
 from tests.integration.clusters import end, free_ports
@@ -49,7 +57,7 @@ from tests.tls.files import write_client
 pytestmark = pytest.mark.integration
 
 HIDDEN = "merger-with-acme"
-"""A topic, and a group that reads it."""
+"""A topic, which is also a queue of SQS; a group that reads it, and an exchange that leads to it."""
 STRANGER, NOBODY, ADMIN = "", "nobody", "admin"
 PASSWORD = "correct horse battery"
 LONG = 2**20
@@ -58,7 +66,7 @@ CONFIG = """
 cluster: doors
 console: true
 limits: {{memory_bytes: 419430400}}
-nodes: [{{id: 1, client_port: {}, peer_port: {}, http_port: {}, kafka_port: {}, amqp_port: {}, data: n1}}]
+nodes: [{{id: 1, client_port: {}, peer_port: {}, http_port: {}, kafka_port: {}, amqp_port: {}, sqs_port: {}, data: n1}}]
 {}
 """
 KINDS = {
@@ -80,6 +88,7 @@ class Door:
     port: int
     folder: Path
     user: str
+    key: AccessKey | None = None
 
     def context(self) -> ssl.SSLContext:
         context = ssl.create_default_context(cafile=self.folder / "certs" / "ca.pem")
@@ -201,11 +210,48 @@ async def _amqp(door: Door, size: int) -> AsyncIterator[Said]:
             yield name, type(error).__name__, ""
 
 
+def _sqs_requests(size: int) -> Iterator[tuple[str, dict[str, str], str]]:
+    """Name, headers and body of each operation of SQS, in both protocols, and of SNS."""
+    topic, queue = (f"arn:aws:{service}:us-east-1:0:{HIDDEN}" for service in ("sns", "sqs"))
+    ask = {
+        **dict.fromkeys(("QueueUrl", "QueueName", "Name", "Message", "MessageBody"), HIDDEN), "TopicArn": topic,
+        "ResourceArn": topic, "SubscriptionArn": f"{topic}:0", "SourceArn": queue, "Endpoint": queue, "Protocol": "sqs",
+        "Unknown": " " * size,
+    }  # fmt: skip
+    for name in sqs.OPERATIONS:
+        yield name, {"X-Amz-Target": f"AmazonSQS.{name}"}, json.dumps(ask)
+    form = urlencode(ask)
+    for name in (*sqs.OPERATIONS, *sns.OPERATIONS):
+        yield f"Action={name}", {}, f"Action={name}&{form}"
+
+
+async def _sqs(door: Door, size: int) -> AsyncIterator[Said]:
+    """By the user's access key; a stranger has made one up."""
+    address = f"https://localhost:{door.port}/"
+    key = Credentials(door.key.key_id, door.key.secret) if door.key else Credentials("any", "thing")
+    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=door.context())) as session:
+        for name, headers, body in _sqs_requests(size):
+            SigV4Auth(key, "sqs", "us-east-1").add_auth(request := AWSRequest("POST", address, headers, body))
+            try:
+                data = io.BytesIO(body.encode())
+                async with session.post(address, data=data, headers=dict(request.headers)) as answer:
+                    yield name, "OK" if answer.status < 400 else str(answer.status), await answer.text()
+            except aiohttp.ClientError as error:
+                yield name, type(error).__name__, ""
+
+
 def _most_memory_mib(pid: int | None) -> int:
     return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) // 1024
 
 
-WALKS = {"client_port": _grpc, "peer_port": _peers, "http_port": _http, "kafka_port": _kafka, "amqp_port": _amqp}
+WALKS = {
+    "client_port": _grpc,
+    "peer_port": _peers,
+    "http_port": _http,
+    "kafka_port": _kafka,
+    "amqp_port": _amqp,
+    "sqs_port": _sqs,
+}
 FOR_ALL = {"/", "/static/index.html", "/healthz", "/readyz", "/api/session", "/api/logout", "API_VERSIONS"} | {
     key.name for key in SIGNING_IN
 }
@@ -216,7 +262,7 @@ FOR_ALL = {"/", "/static/index.html", "/healthz", "/readyz", "/api/session", "/a
 async def test_whoever_may_not_gets_nothing_at_any_port(tmp_path: Path, kind: str) -> None:
     closed_by, nobodies = KINDS[kind]
     file = tmp_path / "cluster.yml"
-    file.write_text(CONFIG.format(*free_ports(5), closed_by))
+    file.write_text(CONFIG.format(*free_ports(6), closed_by))
     config = load(file)
     assert config.tls is not None
     make(Folder(config, config.tls))
@@ -225,10 +271,11 @@ async def test_whoever_may_not_gets_nothing_at_any_port(tmp_path: Path, kind: st
     ports = config.node(NodeId(1)).entry.ports
     assert ports.keys() == WALKS.keys(), "walk through the new port, too"
     cluster = LocalCluster(config, config_file=file)
+    keys: dict[str, AccessKey] = {}
 
     async def walk(user: str, size: int = 0) -> dict[tuple[str, str], Said]:
         """What was said at all ports, by port and what was asked."""
-        doors = {name: WALKS[name](Door(port, tmp_path, user), size) for name, port in ports.items()}
+        doors = {name: WALKS[name](Door(port, tmp_path, user, keys.get(user)), size) for name, port in ports.items()}
         return {(name, said[0]): said for name, door in doors.items() async for said in door}
 
     try:
@@ -236,8 +283,12 @@ async def test_whoever_may_not_gets_nothing_at_any_port(tmp_path: Path, kind: st
         await cluster.wait_ready()
         async with raftmq.connect(cluster.bootstrap, tls=tmp_path / "certs" / "admin.pem") as admin:
             await admin.admin.create_topic(HIDDEN, partitions=1)
+            await admin.queues.set_group(HIDDEN, "sqs")
+            await admin.exchanges.declare(HIDDEN, "fanout")
+            await admin.exchanges.bind(HIDDEN, topic=HIDDEN)
             for user in (NOBODY, ADMIN):
                 await admin.users.add(user, PASSWORD)
+                keys[user] = await admin.users.add_key(user)
             for user in nobodies:
                 for size in (0, LONG):
                     for where, (asked, outcome, said) in (await walk(user, size)).items():

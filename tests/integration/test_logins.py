@@ -13,7 +13,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -23,11 +23,13 @@ import aiohttp
 import grpc
 import jwt
 import pytest
+from botocore.exceptions import ClientError
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from pamqp.commands import Queue
+from yarl import URL
 
 import raftmq
 from raftmq.cli.bench.connecting import dialled
@@ -41,6 +43,7 @@ from raftmq.tls.pem import blocks
 from raftmq.v1 import access_pb2, access_pb2_grpc
 from tests.amqp import client as amqp
 from tests.integration.clusters import configuration, end
+from tests.sqs.amazon import Amazon, queue_arn, refused
 
 pytestmark = pytest.mark.integration
 
@@ -357,14 +360,14 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         await user.declare("mine.work")
         await user.publish("mine.work", b"allowed", user_id="rabbit")
         await user.declare(lasts=False, exclusive=True)  # a queue for replies takes no rule
-        for refused in (
+        for call in (
             user.declare("theirs"), user.declare("new", lasts=False), user.publish("theirs", b""), user.get("theirs"),
             user.publish("mine.work", b"", headers={"CC": ["theirs"]}), user.bind("mine.work", "amq.topic", "#"),
             user.publish("", b"", exchange="amq.fanout"), user.call(Queue.Purge(queue="mine.work")),
             user.declare("mine.trick", x_dead_letter_exchange="", x_dead_letter_routing_key="theirs"),
             user.declare("mine.trick", x_dead_letter_exchange=""),
         ):  # fmt: skip
-            assert (await amqp.refusal(refused)).code in (403, 404)
+            assert (await amqp.refusal(call)).code in (403, 404)
         assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)
         await user.consume("mine.work")
         await user.delivery()
@@ -378,6 +381,87 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         ("Admin.CreateTopic", "topic mine.work", "OK"),
         ("Admin.CreateTopic", "topic new", "PERMISSION_DENIED"),
     } <= noted
+
+
+async def test_amazons_clients_sign_by_access_keys_and_may_do_what_the_rules_say(home: Home) -> None:
+    printed = dict(line.split("=") for line in home.done("user", "add-key", "amazon").splitlines())
+    key_id, secret = printed["AWS_ACCESS_KEY_ID"], printed["AWS_SECRET_ACCESS_KEY"]
+    port, roots = home.config.nodes[1].sqs_port, home.folder / "certs" / "ca.pem"
+    rules = [
+        AccessRule("amazon", "topic", "ours-*", allow=("read",)),
+        AccessRule("amazon", "group", "sqs", allow=("read",)),
+        AccessRule("amazon", "exchange", "ours", allow=("write",)),
+    ]
+    async with AsyncExitStack() as stack:
+        admin = await stack.enter_async_context(raftmq.connect(home.addresses[0], tls=home.admin))
+        await admin.admin.add_rules(rules)
+        second, own = await admin.users.add_key("amazon"), await admin.users.add_key("admin")
+        user, later, boss, wrong, stranger = (
+            stack.enter_context(Amazon(port, key, roots))
+            for key in (
+                (key_id, secret), (second.key_id, second.secret), (own.key_id, own.secret), (key_id, second.secret),
+                ("any", "thing"),
+            )
+        )  # fmt: skip
+        ours, theirs = await boss.topic("ours"), await boss.topic("theirs")
+        subscription = await boss.subscribed(ours, "ours-work", RawMessageDelivery="true")
+        assert await user.topic("ours") == ours
+        await user.publish(TopicArn=ours, Message="signed")
+        address = user.sns.generate_presigned_url("publish", {"TopicArn": ours, "Message": "pre signed"}, 60, "GET")
+        async with aiohttp.request(
+            "GET", URL(address, encoded=True), ssl=ssl.create_default_context(cafile=roots)
+        ) as got:
+            assert got.status == 200, await got.text()
+        assert await user.bodies("ours-work") == ["signed", "pre signed"]
+        assert (await user.list_topics())["Topics"] == [{"TopicArn": ours}]
+        for call, code in [
+            (wrong.list_queues(), "SignatureDoesNotMatch"), (stranger.list_topics(), "InvalidClientTokenId"),
+            (user.send_message(QueueUrl="ours-work", MessageBody="x"), "AccessDenied"),
+            (user.publish(TopicArn=theirs, Message="x"), "NotFound"), (user.topic("new"), "AuthorizationError"),
+            (user.unsubscribe(SubscriptionArn=subscription), "AuthorizationError"),
+            (user.untag_resource(ResourceArn=ours, TagKeys=["a"]), "AuthorizationError"),
+            (user.subscribe(TopicArn=ours, Protocol="sqs", Endpoint=queue_arn("ours-2")), "AuthorizationError"),
+        ]:  # fmt: skip
+            assert (await refused(call)).startswith(f"{code}:")
+        poll = asyncio.create_task(refused(user.receive_message(QueueUrl="ours-work", WaitTimeSeconds=20)))
+        assert secret not in (listed := await asyncio.to_thread(home.done, "user", "keys", "amazon", "--json"))
+        assert [(one["key_id"], one["seed"]) for one in json.loads(listed)] == [(key_id, 1), (second.key_id, 1)]
+        await asyncio.to_thread(home.done, "user", "withdraw-key", key_id)
+        assert (await poll).startswith("InvalidClientTokenId")
+        await later.list_queues()
+        for name in ("amazon", "admin"):
+            await admin.users.delete(name)
+        await amqp.until(lambda: _is_refused(later))
+    _expect_nothing_to_sign_by(home, secret, second.secret)
+    lines = [
+        json.loads(line) for node in home.config.nodes for line in (node.data / "audit.jsonl").read_text().splitlines()
+    ]
+    assert {
+        ("admin", "Access.CreateAccessKey", f"access key {key_id}"),
+        ("admin", "Access.DeleteAccessKey", f"access key {key_id}"),
+        ("anonymous", "Access.Login", "user amazon"),
+        ("amazon", "Exchanges.DeclareExchange", "exchange new"),
+    } <= {(line["caller"], line["method"], name) for line in lines for name in line["resources"]}
+
+
+async def _is_refused(amazon: Amazon) -> bool:
+    try:
+        await amazon.list_queues()
+    except ClientError as error:
+        return bool(error.response["Error"]["Code"] == "InvalidClientTokenId")
+    return False
+
+
+def _expect_nothing_to_sign_by(home: Home, *secrets: str) -> None:
+    """In no file of a node, its log among them."""
+    seed = (home.folder / "certs" / "access.seed").read_text().strip()
+    hidden = (*map(str.encode, (*secrets, seed)), bytes.fromhex(seed))
+    files = [file for file in home.folder.rglob("*") if file.is_file() and file.name != "access.seed"]
+    assert {file.name for file in files} >= {"audit.jsonl", "CURRENT"}
+    for file in files:
+        with suppress(FileNotFoundError):
+            content = file.read_bytes()
+            assert not any(one in content for one in hidden), file
 
 
 async def test_the_console_knows_its_users(home: Home) -> None:

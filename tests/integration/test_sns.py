@@ -1,0 +1,187 @@
+"""SNS on three real nodes, by boto3: beside raftmq's other clients, and while a node dies."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+
+import pytest
+from botocore.exceptions import ClientError
+
+import raftmq
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.errors import PreconditionFailed
+from raftmq.ids import NodeId
+from tests.amqp import client as amqp
+from tests.integration.test_exchanges import example
+from tests.sqs.amazon import Amazon, queue_arn, refused
+
+pytestmark = pytest.mark.integration
+
+RAW = {"RawMessageDelivery": "true"}
+ATTRIBUTES = {
+    "kind": {"DataType": "String", "StringValue": "sock"},
+    "photo": {"DataType": "Binary", "BinaryValue": b"\0\xff"},
+}
+
+
+@pytest.fixture
+def amazon(cluster: LocalCluster) -> Iterator[Amazon]:
+    with Amazon(cluster.config.nodes[1].sqs_port) as clients:
+        yield clients
+
+
+async def test_the_example(amazon: Amazon) -> None:
+    got = await asyncio.to_thread(example("sns_fan_out").main, amazon.endpoint)
+    assert got == {"billing": ["socks", "voucher"], "shipping": ["socks"]}
+
+
+async def test_each_queue_gets_what_its_filter_takes_as_it_asks_for_it(amazon: Amazon) -> None:
+    topic, text = await amazon.topic("shop"), "<ü> & \r\n"
+    await amazon.subscribed(topic, "raw", **RAW)
+    socks = await amazon.subscribed(topic, "socks", FilterPolicy='{"kind": ["sock"]}')
+    entries = [
+        {"Id": "a", "Message": text, "Subject": "new", "MessageAttributes": ATTRIBUTES},
+        {"Id": "b", "Message": "x", "MessageStructure": "json"},
+        {"Id": "c", "Message": json.dumps({"default": "for all", "sqs": "for queues"}), "MessageStructure": "json"},
+    ]
+    answer = await amazon.publish_batch(TopicArn=topic, PublishBatchRequestEntries=entries)
+    assert [(one["Id"], one["Code"], one["SenderFault"]) for one in answer["Failed"]] == [
+        ("b", "InvalidParameter", True)
+    ]
+    first, second = await amazon.drained("raw")
+    assert (first["Body"], first["MessageAttributes"], second["Body"]) == (text, ATTRIBUTES, "for queues")
+    (envelope,) = map(json.loads, await amazon.bodies("socks"))
+    assert (envelope.pop("Timestamp")[-1], envelope.pop("UnsubscribeURL").endswith(socks)) == ("Z", True)
+    assert envelope == {
+        "Type": "Notification", "MessageId": answer["Successful"][0]["MessageId"], "TopicArn": topic, "Subject": "new",
+        "Message": text,
+        "MessageAttributes": {
+            "kind": {"Type": "String", "Value": "sock"}, "photo": {"Type": "Binary", "Value": "AP8="},
+        },
+    }  # fmt: skip
+    await amazon.set_subscription_attributes(SubscriptionArn=socks, AttributeName="FilterPolicy", AttributeValue="{}")
+    await amazon.delete_queue(QueueUrl="raw")
+    await amazon.publish(TopicArn=topic, Message="\n" * 256 * 1024)
+    assert [len(json.loads(body)["Message"]) for body in await amazon.bodies("socks")] == [256 * 1024]
+    assert [one["SubscriptionArn"] for one in (await amazon.list_subscriptions())["Subscriptions"]] == [socks]
+    for _ in range(2):
+        await amazon.unsubscribe(SubscriptionArn=socks)
+    await amazon.publish(TopicArn=topic, Message="for nobody")
+    assert await amazon.bodies("socks") == []
+
+
+async def test_changes_through_different_nodes_at_once_are_all_kept(cluster: LocalCluster, amazon: Amazon) -> None:
+    topic = await amazon.topic("shop", DisplayName="Shop")
+    subscription = await amazon.subscribed(topic, "work")
+    with Amazon(cluster.config.nodes[2].sqs_port) as other:
+        changes = zip((amazon, other), (*RAW.items(), ("FilterPolicy", '{"a": [1]}')), strict=True)
+        await asyncio.gather(
+            *(
+                (amazon, other)[n % 2].tag_resource(ResourceArn=topic, Tags=[{"Key": f"{n}", "Value": ""}])
+                for n in range(4)
+            ),
+            *(
+                one.set_subscription_attributes(SubscriptionArn=subscription, AttributeName=name, AttributeValue=value)
+                for one, (name, value) in changes
+            ),
+        )
+        await other.untag_resource(ResourceArn=topic, TagKeys=["3"])
+    tags = (await amazon.list_tags_for_resource(ResourceArn=topic))["Tags"]
+    assert sorted(tag["Key"] for tag in tags) == ["0", "1", "2"]
+    told = (await amazon.get_subscription_attributes(SubscriptionArn=subscription))["Attributes"]
+    assert (told["RawMessageDelivery"], told["FilterPolicy"], told["Endpoint"]) == (
+        "true",
+        '{"a": [1]}',
+        queue_arn("work"),
+    )
+    assert (await amazon.topic("shop"), await amazon.subscribed(topic, "work")) == (topic, subscription)
+    told = (await amazon.get_topic_attributes(TopicArn=topic))["Attributes"]
+    assert (told["DisplayName"], told["SubscriptionsConfirmed"]) == ("Shop", "1")
+
+
+async def test_what_is_not_offered_or_not_there_is_refused_by_name(amazon: Amazon) -> None:
+    topic = await amazon.topic("shop")
+    await amazon.subscribed(topic, "work")
+    for call, words in [
+        (amazon.subscribe(TopicArn=topic, Protocol="email", Endpoint="somebody"), "email is not offered"),
+        (amazon.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=queue_arn("none")), "no such queue"),
+        (amazon.subscribed(topic, "line.fifo"), "standard topic"),
+        (amazon.subscribed(topic, "work", **RAW), "already exists"),
+        (amazon.subscribed(topic, "other", RedrivePolicy="{}"), "RedrivePolicy is not offered"),
+        (amazon.subscribed(topic, "other", FilterPolicy='{"a": [{"like": 1}]}'), "InvalidParameter: .*like"),
+        (amazon.subscribed(topic, "other", FilterPolicy=json.dumps({"a": ["a" * 40_000]})), "at most 32768 bytes"),
+        (amazon.topic("shop", DisplayName="another"), "already exists"),
+        (amazon.topic("locked", KmsMasterKeyId="key"), "KmsMasterKeyId is not offered"),
+        (amazon.list_platform_applications(), "InvalidAction: ListPlatformApplications is not offered"),
+        (amazon.publish(TopicArn=topic + "s", Message="x"), "NotFound: "),
+        (amazon.publish(TopicArn=topic, Message="x" * (256 * 1024 + 1)), "too long"),
+        (amazon.publish_batch(TopicArn=topic, PublishBatchRequestEntries=[]), "^EmptyBatchRequest: "),
+        (amazon.get_subscription_attributes(SubscriptionArn=f"{topic}:none"), "NotFound: Subscription"),
+    ]:
+        assert re.search(words, await refused(call))
+    for _ in range(2):
+        await amazon.delete_topic(TopicArn=topic)
+    assert (await amazon.list_topics())["Topics"] == []
+
+
+async def test_other_publishers_reach_raw_subscriptions_and_pass_over_no_filter(
+    cluster: LocalCluster, amazon: Amazon
+) -> None:
+    topic = await amazon.topic("shop")
+    await amazon.subscribed(topic, "raw", **RAW)
+    address = str(cluster.config.node(NodeId(2)).client_address)
+    async with raftmq.connect(address) as client, amqp.connected(cluster, 2) as rabbit:
+        await client.admin.create_topic("log", partitions=2)
+        await client.exchanges.bind("shop", topic="log")
+        await client.publish("shop", b"by grpc")
+        await amazon.subscribed(topic, "socks", FilterPolicy='{"kind": ["sock"]}', **RAW)
+        assert "publish by SNS" in (await amqp.refusal(rabbit.publish("", b"by amqp", exchange="shop"))).text
+        await client.exchanges.bind("shop", topic="log")  # from now on, no node routes by less than all of this
+        with pytest.raises(PreconditionFailed, match="publish by SNS"):
+            await client.publish("shop", b"refused")
+        await amazon.publish(TopicArn=topic, Message="by sns")
+        async with client.consumer("log", start="earliest", until="high_watermark") as consumer:
+            assert {record.value async for record in consumer} == {b"by grpc", b"by sns"}
+    assert (await amazon.bodies("raw"), await amazon.bodies("socks")) == (["by grpc", "by sns"], [])
+
+
+async def test_a_publish_fails_if_one_copy_does_and_a_fifo_topic_doubles_none(
+    cluster: LocalCluster, amazon: Amazon
+) -> None:
+    topic = await amazon.topic("shop.fifo", ContentBasedDeduplication="true")
+    await amazon.subscribed(topic, "standard", **RAW)
+    await amazon.subscribed(topic, "small.fifo", **RAW)
+    publish = partial(amazon.publish, TopicArn=topic, Message="x" * 5_000, MessageGroupId="g")
+    async with raftmq.connect(str(cluster.config.node(NodeId(2)).client_address)) as client:
+        for size in (2_000, 2**21):
+            await client.admin.alter_topic("small.fifo", max_batch_bytes=size)
+            await amazon.get_queue_url(QueueName="small.fifo")
+            if size < 5_000:
+                assert "small" not in await refused(publish())
+    await publish()
+    assert [len(await amazon.bodies(queue)) for queue in ("standard", "small.fifo")] == [1, 1]
+
+
+async def test_a_fifo_topic_keeps_order_and_loses_nothing_while_a_node_dies(
+    cluster: LocalCluster, amazon: Amazon
+) -> None:
+    topic = await amazon.topic("shop.fifo")
+    with Amazon(cluster.config.nodes[0].sqs_port) as doomed:  # its node leads the queue
+        await doomed.subscribed(topic, "far.fifo", **RAW)
+    await amazon.subscribed(topic, "near.fifo", **RAW)
+    sent = [str(number) for number in range(12)]
+
+    async def publish(text: str) -> None:
+        while True:
+            with suppress(ClientError):
+                await amazon.publish(TopicArn=topic, Message=text, MessageGroupId="g", MessageDeduplicationId=text)
+                return
+
+    for text in sent:
+        await asyncio.gather(publish(text), cluster.kill(NodeId(1)) if text == "5" else publish(text))
+    assert (await amazon.bodies("far.fifo"), await amazon.bodies("near.fifo")) == (sent, sent)
