@@ -118,6 +118,23 @@ async def test_what_cannot_be_copied_stays_and_keeps_nobody_behind_it() -> None:
     assert node.parked == []
 
 
+@pytest.mark.parametrize(("ordered", "arrived"), [(False, [b"1", b"2", b"0"]), (True, [b"1", b"0", b"2"])])
+async def test_copies_of_one_key_keep_their_order_where_the_group_does(ordered: bool, arrived: list[bytes]) -> None:
+    """The first call is the slowest."""
+    other = types_pb2.Record(key=b"bob", value=b"1")
+    node = Node([letter(0), letter(1, record=other), letter(2)], dead_letter_topic="letters", ordered_by_key=ordered)
+    call = node.call
+
+    async def slow_at_first(name: str, request: Any, context: object) -> None:
+        if request.records[0].value == b"0":
+            await asyncio.sleep(0)
+        await call(name, request, context)
+
+    node.call = slow_at_first  # type: ignore[method-assign, assignment]
+    await node.look()
+    assert [request.records[0].value for request in node.requests] == arrived
+
+
 async def test_a_copy_goes_again_under_the_same_id_and_the_next_parking_under_another() -> None:
     node = Node([letter(0)])
     for again in ([letter(0)], [letter(0, parked_tick=78)], []):

@@ -14,7 +14,7 @@ as `unrouted`.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import groupby
 
@@ -192,13 +192,13 @@ class DeadLetters:
         self, group: QueueGroupRecord, copies: Copies, names: Sequence[str], letters: list[DeadLetter]
     ) -> set[int]:
         """The offsets of those that all of these topics have acknowledged. Runs go one after the other, and none
-        overtakes one that may get through later; those of messages that go by themselves, side by side."""
+        overtakes one that may get through later; those of messages that go by themselves, side by side,
+        but for those of one key in a group that keeps their order."""
         topics, safe = self._view.cluster.image.topics, set[int]()
         limit = min((topics[name].settings.max_batch_bytes for name in names if name in topics), default=0)
         for in_order, together in groupby(copies.runs(letters, limit), lambda run: copies.shares(run[0])):
-            runs, step = list(together), 1 if in_order else CALLS_MAX
-            for first in range(0, len(runs), step):
-                calls = [(name, run) for run in runs[first : first + step] for name in names]
+            for at_once in _steps(together, 1 if in_order else CALLS_MAX, by_key=group.settings.ordered_by_key):
+                calls = [(name, run) for run in at_once for name in names]
                 errors = await asyncio.gather(*(self._send(group, copies, name, run) for name, run in calls))
                 failed = {run[0].offset for (_, run), error in zip(calls, errors, strict=True) if error}
                 safe.update(letter.offset for _, run in calls if run[0].offset not in failed for letter in run)
@@ -224,6 +224,21 @@ class DeadLetters:
             self._logged_at[group.id] = now
             target = group.settings.dead_letter_topic or group.settings.dead_letter_exchange
             _log.warning("dead letters wait", queue=group.name, to=target, reason=error.reason, detail=error.message)
+
+
+def _steps(runs: Iterable[list[DeadLetter]], most: int, *, by_key: bool) -> Iterator[list[list[DeadLetter]]]:
+    """`runs` in their order, up to `most` at a time; `by_key`: none together with an earlier one of its key."""
+    step: list[list[DeadLetter]] = []
+    keys: set[bytes] = set()
+    for run in runs:
+        own = {letter.record.key for letter in run if letter.record.HasField("key")} if by_key else set()
+        if len(step) == most or not keys.isdisjoint(own):
+            yield step
+            step, keys = [], set()
+        step.append(run)
+        keys |= own
+    if step:
+        yield step
 
 
 def _letter(partition: PartitionRecord, group: QueueGroupRecord, parked: Peeked) -> DeadLetter:
