@@ -62,7 +62,10 @@ WORTH_REACHING = (
     "dead letters of a message parked again",
     "messages swept as EXPIRED", "messages swept as OVERFLOWED", "messages swept as PURGED",
     "messages parked as EXPIRED", "messages parked as OVERFLOWED", "messages parked as TOO_MANY_DELIVERIES",
-    "messages given back unseen", "leases of single messages",
+    "messages given back unseen", "leases of single messages prolonged", "leases of single messages shortened",
+    "leases of single messages ended at once", "late acknowledgements taken",
+    "late acknowledgements of what another has", "messages leased behind one of their key",
+    "messages left to run to acknowledge", "records left out for their ids",
     "call QUEUE_FULL", "call OVERFLOW_DROPPED", "publication OVERFLOW_DROPPED", "records dropped for newer ones",
 )  # fmt: skip
 """States that a batch should come through; one that is never reached is a hole in the workload."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import NamedTuple
 
 from raftmq.broker.queues.letter_copies import PREFIX
@@ -45,10 +46,12 @@ from raftmq.partition.queues.ops import TOO_MANY_DELIVERIES, UNWORKED
 from raftmq.raft.types import EntryKind
 from raftmq.records.batch import VERDICTS_VERSION
 from raftmq.records.entry import LogEntry
+from raftmq.sim.lease_truth import Holdings
 from raftmq.sim.oracle import Partition
 from raftmq.sim.queueing import QueuePlan
 from raftmq.sim.retaining import stored
 from raftmq.testkit.history import ENDED, FOREIGN, Left, Outcome, Queue
+from raftmq.v1 import types_pb2
 
 
 class LetterOf(NamedTuple):
@@ -141,6 +144,11 @@ class Group:
     """Messages that went though they may not, and how."""
     parked_in: dict[int, Term] = field(default_factory=dict)
     """By offset: when it was parked last."""
+    holdings: Holdings = field(default_factory=Holdings)
+    acked_late: set[int] = field(default_factory=set)
+    """Messages that were acknowledged by a token of an earlier life."""
+    overtaken: dict[int, int] = field(default_factory=dict)
+    """Messages that were to come again when a later one of their key was acknowledged, and which."""
     _grants: Counter[int] = field(default_factory=Counter)
 
     def life(self, offset: int) -> Life:
@@ -171,6 +179,8 @@ class QueueLog:
     """Records that are not wanted after some time, by offset: wall milliseconds."""
     scheduled: dict[int, int] = field(default_factory=dict)
     """Records that are not wanted before some time, by offset: wall milliseconds."""
+    keys: dict[int, bytes] = field(default_factory=dict)
+    """Of records that have one, by offset."""
     appended: dict[int, int] = field(default_factory=dict)
     """Wall stamps, by offset."""
     together: dict[int, tuple[int, Sequence[Settle]]] = field(default_factory=dict)
@@ -193,10 +203,7 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
         answers = machine.apply(entry)
         truth.appended.update(dict.fromkeys(range(entry.base_offset, entry.next_offset), entry.wall_ms))
         for offset, record, _ in stored([entry]):
-            if record.expires_at_ms:
-                truth.expires[offset] = record.expires_at_ms
-            if record.deliver_at_ms:
-                truth.scheduled[offset] = record.deliver_at_ms
+            _note_record(truth, offset, record)
         said: set[tuple[QueueId, int]] = set()
         command = commands.decode(entry.inline, entry.version) if entry.kind is EntryKind.COMMAND else None
         # For age, size, or because no group needs it: not to make room at any price.
@@ -228,13 +235,30 @@ def replay(entries: Iterable[LogEntry]) -> QueueLog:
             if group.state is state:
                 if trim is not None:
                     _note_trimmed(truth, group, entry, before.get(queue_id, (set(), set()))[0], frontiers.get(queue_id))
-                _note_ends(
-                    truth, group, before.get(queue_id, (set(), set())), {at for of, at in said if of == queue_id},
-                    entry.term,
-                )  # fmt: skip
+                acked = {at for of, at in said if of == queue_id}
+                _note_ends(truth, group, before.get(queue_id, (set(), set())), acked, entry.term)
+                _note_overtaken(truth, group, acked)
             group.state = state
     truth.gone_below = max(truth.gone_below, machine.log_start_offset)
     return truth
+
+
+def _note_record(truth: QueueLog, offset: int, record: types_pb2.Record) -> None:
+    if record.expires_at_ms:
+        truth.expires[offset] = record.expires_at_ms
+    if record.deliver_at_ms:
+        truth.scheduled[offset] = record.deliver_at_ms
+    if record.key:
+        truth.keys[offset] = record.key
+
+
+def _note_overtaken(truth: QueueLog, group: Group, acked: set[int]) -> None:
+    """`acked`: by the entry that was just applied. What was redriven has lost its place."""
+    state = group.state
+    for offset in sorted(acked & truth.keys.keys()) if state.is_ordered else ():
+        for at in takewhile(offset.__gt__, state.open):
+            if truth.keys.get(at) == truth.keys[offset] and at not in state.parked.offsets and not group.drives[at]:
+                group.overtaken.setdefault(at, offset)
 
 
 def _ops(entry: LogEntry, command: commands.PartitionCommand | None, truth: QueueLog) -> Sequence[QueueOp]:
@@ -290,9 +314,12 @@ def _note(
     if state is None:
         return
     group = truth.groups.setdefault(op.group, Group(state))
+    group.holdings.note(op, answer, entry.log_tick, state.settings)
     match answer:
         case Granted():
             group.granted(answer, entry.term)
+            keys = [truth.keys[offset] for offset in answer.offsets if offset in truth.keys]
+            truth.counts["messages leased behind one of their key"] += state.is_ordered * (len(keys) - len(set(keys)))
         case Settled() if isinstance(op, Settle):
             _note_settlements(truth, group, entry, op, answer, said)
         case Sought():
@@ -351,6 +378,9 @@ def _note_settlements(
         if op.kind is SettleKind.ACK:
             said.add((op.group, offset))
             group.acked[offset, group.seeks] = op.lease, key
+            if group.lives.get((op.lease, offset)) != group.life(offset):
+                group.acked_late.add(offset)
+                group.ended[offset, group.life(offset)] = "gone"
         elif op.kind is SettleKind.PARK or status in (Status.PARKED, Status.DROPPED):
             # Here too, because whatever follows in this entry may begin the group anew.
             group.ended[offset, group.life(offset)] = "gone" if status is Status.DROPPED else "parked"
@@ -384,9 +414,7 @@ def lives(queue: Queue, truths: Mapping[str, Group]) -> dict[str, Queue]:
     def era(number: int) -> Queue:
         if number not in eras:
             name = queue.name + (f" after seek {number}" if number else "")
-            eras[number] = Queue(name, queue.attempts_max, queue.ordered, expiry_fails=queue.expiry_fails)
-            eras[number].deliveries_max = queue.deliveries_max
-            eras[number].counts["-"] = {}
+            eras[number] = replace(queue, name=name, deliveries=[], settlements=[], left={}, counts={"-": {}})
         return eras[number]
 
     known = {(partition, *token): life for partition, group in truths.items() for token, life in group.lives.items()}

@@ -216,6 +216,7 @@ class QueueWorkers:
             checker.states.update(truth.counts)
             for group in truth.groups.values():
                 checker.states["leases run out"] += group.state.counters[QueueCounter.LEASE_EXPIRED]
+                checker.states.update(group.holdings.counts)
 
     def _ids(self) -> dict[str, QueueId]:
         image = self._image()

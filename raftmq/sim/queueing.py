@@ -35,6 +35,8 @@ WORDS = (
     ("forget", 4), ("longer", 3), ("shorter", 3),
 )  # fmt: skip
 """What a worker does with a message, and how often of a hundred times."""
+OWN_WORDS = (*WORDS, ("longer", 9), ("shorter", 22))
+"""The same, in groups that are about leases of single messages."""
 TENDING = ("redrive", "redrive", "pause", "seek", "resume", "cancel", "peek")
 """What operators do."""
 TIMEOUT_MS = 4_000
@@ -76,6 +78,11 @@ class QueuePlan:
     """How long the group has no workers at first."""
     ahead_ms: int = 400
     """How far ahead records are scheduled, at most."""
+    own_leases: bool = False
+    """Its workers often give a message a lease of its own."""
+    key_run_max: int = 1
+    runs: bool = False
+    """Workers give their messages to `QueueWorker.run`, which acknowledges most of them."""
 
     @property
     def name(self) -> str:
@@ -159,6 +166,21 @@ def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
     return replace(plan, settings=settings, tending=(*plan.tending, "purge") if rng.random() < 0.3 else plan.tending)
 
 
+def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
+    """In half of the groups leases differ by message, come late, or hold several of a key; drawn apart, too."""
+    if rng.random() < 0.5:
+        return plan
+    key_run_max = rng.choice((1, 3, 8)) if plan.settings.ordered_by_key else 1
+    return replace(
+        plan,
+        settings=replace(plan.settings, late_acks=rng.random() < 0.6),
+        own_leases=rng.random() < 0.7,
+        key_run_max=key_run_max,
+        prefetch=max(plan.prefetch, key_run_max),
+        runs=rng.random() < (0.6 if key_run_max > 1 else 0.2),
+    )
+
+
 def leave_alone(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, schedules: bool) -> list[QueuePlan]:
     """Groups without workers until a part of the run is over, while records come that are for later."""
     idle_ms = int(length_ms * rng.uniform(0.3, 0.8))
@@ -208,6 +230,8 @@ async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
             plan.settings.ordered_by_key,
             expiry_fails=plan.settings.expiry_is_failure,
             deliveries_max=plan.settings.deliveries_max,
+            late_acks=plan.settings.late_acks,
+            key_runs=plan.key_run_max > 1,
         )
     if any(plan.settings.dead_letter_exchange for plan in plans):
         await until_done(partial(task.client.exchanges.declare, DEAD, "fanout", timeout_ms=10_000))
@@ -234,7 +258,7 @@ class Worker:
             try:
                 async with task.client.queue(
                     plan.topic, plan.group, worker=name, prefetch=max(plan.prefetch, hands),
-                    unavailable_timeout_ms=plan.patience_ms,
+                    unavailable_timeout_ms=plan.patience_ms, key_run_max=plan.key_run_max,
                 ) as worker:  # fmt: skip
                     try:
                         await self._session(worker, hands)
@@ -246,7 +270,8 @@ class Worker:
 
     async def _session(self, worker: QueueWorker, most: int) -> None:
         self._worker = worker
-        hands = [asyncio.create_task(self._hand(worker)) for _ in range(most)]
+        works = [worker.run(self._give, concurrency=most)] if self._plan.runs else map(self._hand, [worker] * most)
+        hands = [asyncio.create_task(work) for work in works]
         try:
             async with asyncio.timeout(self._plan.session_ms / 1000):
                 await asyncio.gather(*hands)
@@ -259,13 +284,33 @@ class Worker:
 
     async def _hand(self, worker: QueueWorker) -> None:
         async for message in worker:
-            self._note(message)
-            try:
-                await self._handle(message)
-            except asyncio.CancelledError:
-                # The worker gives it back without a penalty, unless its lease runs out before.
-                self._history.settlements.append(settlement(message, "release", self._now()))
-                raise
+            await self._take(message)
+
+    async def _give(self, message: QueueMessage) -> None:
+        """The function of ``run``. Nobody hears how the acknowledgements end that are left to that."""
+        if await self._take(message):
+            self._history.settlements.append(settlement(message, "ack", self._now()))
+            self._task.oracle.counts["messages left to run to acknowledge"] += 1
+        else:
+            message.settled()
+
+    async def _take(self, message: QueueMessage) -> bool:
+        """True: the message is done, and ``run`` is to acknowledge it."""
+        self._note(message)
+        try:
+            if self._plan.runs and not self._plan.results.share and self._task.rng.random() < 0.6:
+                await self._work()
+                return True
+            await self._handle(message)
+        except asyncio.CancelledError:
+            # The worker gives it back without a penalty, unless its lease runs out before.
+            self._history.settlements.append(settlement(message, "release", self._now()))
+            raise
+        return False
+
+    async def _work(self) -> None:
+        if not self._task.stopping():
+            await asyncio.sleep(self._task.rng.expovariate(1.0) * self._plan.work_ms / 1000)
 
     async def _handle(self, message: QueueMessage) -> None:
         if self._task.stopping() and self._publisher.wants(message):
@@ -273,11 +318,11 @@ class Worker:
         elif self._task.stopping():
             await self._say(message, "ack")
         else:
-            await asyncio.sleep(self._task.rng.expovariate(1.0) * self._plan.work_ms / 1000)
+            await self._work()
             await self._decide(message)
 
     async def _decide(self, message: QueueMessage) -> None:
-        words, weights = zip(*WORDS, strict=True)
+        words, weights = zip(*(OWN_WORDS if self._plan.own_leases else WORDS), strict=True)
         (word,) = self._task.rng.choices(words, weights)
         match word:
             case "late":
@@ -292,8 +337,6 @@ class Worker:
                 await asyncio.sleep(self._task.rng.uniform(0.5, 2) * self._plan.settings.lease_ms / 1000)
                 await self._say(message, "ack")
             case "shorter":
-                # For the history it may be given back from now on.
-                self._history.settlements.append(settlement(message, "release", self._now()))
                 await self._say(message, "extend", alone_ms=self._task.rng.choice((0, 10, 50)))
                 await asyncio.sleep(self._task.rng.random() * 0.05)
                 await self._say(message, "ack")
@@ -353,6 +396,7 @@ class Worker:
                 return
             kind = "release"
         said = settlement(message, kind, self._now())
+        said.alone_us = None if alone_ms is None else 1000 * alone_ms
         self._history.settlements.append(said)
         counts = self._task.oracle.counts
         try:
@@ -381,7 +425,6 @@ class Worker:
             case _:
                 lease_ms = self._plan.settings.lease_ms if alone_ms is None else alone_ms
                 await message.extend(lease_ms, alone=alone_ms is not None)
-                self._task.oracle.counts["leases of single messages"] += alone_ms is not None
                 if left_ms := message.lease_left_ms:  # 0 may be old: this process may have been stopped
                     said.until = self._now() + left_ms * 1000
 

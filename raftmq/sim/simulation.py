@@ -37,7 +37,14 @@ from raftmq.sim.plan import MEMBER_KINDS, Plan, draw
 from raftmq.sim.process import Process
 from raftmq.sim.queue_workers import QueueWorkers
 from raftmq.sim.retaining import records
-from raftmq.sim.stub_clients import StubClientPlan, call_anybody, call_under_ids, churn_bindings, publish
+from raftmq.sim.stub_clients import (
+    StubClientPlan,
+    call_anybody,
+    call_under_ids,
+    call_with_record_ids,
+    churn_bindings,
+    publish,
+)
 from raftmq.sim.transactions import Transacting
 from raftmq.sim.workload import Task
 
@@ -197,8 +204,8 @@ class Simulation:
             self._client(f"p{next(numbers)}", partial(workload.produce, plan=producer, dress=dress))
         for thin in plan.thin:
             self._thin(f"t{next(numbers)}", thin, call_anybody)
-        for thin in plan.named:
-            self._thin(f"m{next(numbers)}", thin, call_under_ids)
+        for position, thin in enumerate(plan.named, plan.seed):
+            self._thin(f"m{next(numbers)}", thin, call_under_ids if position % 3 else call_with_record_ids)
         for published in plan.published:
             self._client(f"x{next(numbers)}", partial(publish, plan=published, topics=plan.topics))
         if plan.published:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from itertools import count
 
 from raftmq.client import convert
 from raftmq.client.types import Acks, ConsumedRecord, NewRecord, PartitionOffsets, RecordReceipt
@@ -15,7 +17,7 @@ from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError, UnknownExchang
 from raftmq.frozen import frozen
 from raftmq.records.batch import decode_records, partition_for_key
 from raftmq.sim.client import SimChannel
-from raftmq.sim.oracle import Answer, Partition
+from raftmq.sim.oracle import Answer, Partition, Send
 from raftmq.sim.workload import Task, until_done
 from raftmq.v1 import broker_pb2, types_pb2
 
@@ -82,6 +84,72 @@ async def _send_under_id(
     if send.answer is not Answer.OK:
         assert worst is not None
         task.oracle.unsent(send, worst)
+
+
+async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
+    """Calls with an id for each record, to any nodes, two at a time. Each has some of the records that are not
+    acknowledged yet, in any order and perhaps twice; and other records under ids that are taken, which nobody may ever
+    read. So a record that is stored twice, or that did not come first, is found by the checks of the history."""
+    sender = _NamedSender(task, plan, Partition(plan.topic, task.rng.randrange(plan.partitions)))
+    await asyncio.gather(sender.run(channels), sender.run(channels))
+    for send, error in sender.open.values():
+        if error is not None:
+            task.oracle.unsent(send, error)
+
+
+class _NamedSender:
+    def __init__(self, task: Task, plan: StubClientPlan, partition: Partition) -> None:
+        self.open: dict[bytes, tuple[Send, RaftmqError | None]] = {}
+        """Records that are not acknowledged, with the error that tells most of them. Their value is their id."""
+        self._task = task
+        self._plan = plan
+        self._partition = partition
+        self._numbers = count(1)
+        self._done: list[Send] = []
+
+    async def run(self, channels: Sequence[SimChannel]) -> None:
+        task, rng = self._task, self._task.rng
+        while not task.stopping():
+            chosen = [send for send, _ in self.open.values() if rng.random() < 0.7]
+            for _ in range(rng.randint(0, 2) if len(self.open) < 4 else 0):
+                value = f"{task.name}:{next(self._numbers)}".encode()
+                send = task.oracle.sending(value, self._partition, self._plan.acks)
+                self.open[send.value] = send, None
+                chosen += [send] * rng.choice((1, 1, 2))
+            chosen += rng.sample(self._done, min(len(self._done), rng.randint(0, 2)))
+            rng.shuffle(chosen)
+            if chosen:
+                await self._call(rng.choice(channels), chosen)
+            await task.rest(rng.expovariate(1.0) * 2 * self._plan.pause_ms / 1000)
+
+    async def _call(self, channel: SimChannel, sends: Sequence[Send]) -> None:
+        request = broker_pb2.ProduceRequest(
+            topic=self._partition.topic, partition=self._partition.number, acks=self._plan.acks.value
+        )
+        for send in sends:
+            is_taken = send.answer is Answer.OK or send.value.decode() in request.record_ids
+            request.records.add(value=b"came second" if is_taken else send.value)
+            request.record_ids.append(send.value.decode())
+        try:
+            answer = await channel.call(channel.broker.Produce, request, timeout_ms=self._plan.timeout_ms)
+        except RaftmqError as error:
+            self._task.oracle.counts[f"named {error.reason}"] += 1
+            for send in sends:
+                known = self.open.get(send.value)
+                if known is not None and (known[1] is None or error.outcome is not Outcome.NOT_APPLIED):
+                    self.open[send.value] = send, error
+            return
+        whole = convert.receipt(answer.receipt, latency_us=0, attempts=1)
+        for send, place in zip(sends, answer.receipt.places, strict=True):
+            self._task.oracle.counts["records left out for their ids"] += place.duplicate
+            if send.answer is Answer.OK:
+                assert place.offset == send.offset, f"{send}, then at offset {place.offset}"
+            elif place.duplicate and len(sends) > 1:
+                await self._call(channel, [send])  # only that tells in which entry the original is
+            else:
+                self._task.oracle.sent(send, RecordReceipt(replace(whole, base_offset=place.offset, count=1), 0))
+                del self.open[send.value]
+                self._done.append(send)
 
 
 _Work = Callable[[SimChannel, Partition], Awaitable[None]]

@@ -372,6 +372,8 @@ class Settlement:
     """For a granted extension: the new end of the lease by the worker's own clock."""
     results: tuple[Value, ...] = ()
     """Values of the records to be published atomically with the acknowledgement. Each attempt uses other values."""
+    alone_us: int | None = None
+    """For an extension of this message only: how long its lease is to last, which may be shorter than before."""
 
     @property
     def token(self) -> tuple[str, int, int]:
@@ -407,6 +409,14 @@ class Queue:
     """An expired lease counts as a failure."""
     deliveries_max: int = 0
     """0: no limit."""
+    late_acks: bool = False
+    """An acknowledgement counts after its lease, too, unless another worker has the message."""
+    key_runs: bool = False
+    """Workers lease several messages of one key at once, and work on them in their order."""
+
+    def may_be_late(self, settlement: Settlement) -> bool:
+        """Whether it can count without a lease."""
+        return self.late_acks and settlement.kind == "ack" and not settlement.results
 
     @cached_property
     def by_message(self) -> dict[Message, list[Delivery]]:

@@ -53,7 +53,8 @@ Queue groups::
 consists of the partition, the message's offset and the number of the lease; lease numbers rise within a partition.
 ``results``: values of records to be published atomically with the acknowledgement; each also has a ``send`` line.
 A ``queue`` line may say ``"expiry_fails": false``, and ``"by_value": true``: its workers are told no offsets, and write
-a message's value for its ``offset``. ``attempts_max`` 0 is no limit.
+a message's value for its ``offset``. ``attempts_max`` 0 is no limit. ``late_acks``, ``key_runs``: see
+``history.Queue``. An ``extend`` with ``alone`` asks for so many microseconds for this message only.
 
 A value is a number that is used only once in the whole run; -1 stands for a record that no workload wrote. ``ok`` means
 certainly done, ``fail`` certainly not done, ``info`` that the outcome is unknown. ``due``, for scheduled records: the
@@ -396,8 +397,9 @@ class _QueueReader:
 
     def queue(self, event: Mapping[str, Any]) -> None:
         queue = self._queues[event["queue"]] = Queue(
-            event["queue"], event["attempts_max"], event["ordered"], expiry_fails=event.get("expiry_fails", True)
-        )
+            event["queue"], event["attempts_max"], event["ordered"], expiry_fails=event.get("expiry_fails", True),
+            late_acks=event.get("late_acks", False), key_runs=event.get("key_runs", False),
+        )  # fmt: skip
         if event.get("by_value"):
             self._by_value.append(queue)
 
@@ -425,7 +427,7 @@ class _QueueReader:
         if event["type"] == "invoke":
             settlement = Settlement(
                 event["verdict"], event["partition"], event["offset"], event["lease"], event["t"],
-                results=tuple(event.get("results", ())),
+                results=tuple(event.get("results", ())), alone_us=event.get("alone"),
             )  # fmt: skip
             self._settlements[event["op"]] = settlement
             self._queues[event["queue"]].settlements.append(settlement)

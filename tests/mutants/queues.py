@@ -11,11 +11,13 @@ from raftmq import status
 from raftmq.broker.queues import dead_letters
 from raftmq.broker.queues.dead_letters import DeadLetters
 from raftmq.client import settling
+from raftmq.client.key_runs import KeyRun
 from raftmq.client.queue_message import Lease as Holding
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.retry import OutcomeTracker
 from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
 from raftmq.ids import Offset
+from raftmq.partition.message_ids import MessageIdOverlay, MessageIdTable
 from raftmq.partition.queues import ops, rows
 from raftmq.partition.queues.commands import DONE, Cancel, Redrive, Status
 from raftmq.partition.queues.group import Now, QueueCounter, QueueGroup
@@ -41,6 +43,8 @@ KEEPING = "tests/partition/queues/test_keeping.py"
 ON_TIME = "tests/broker/test_queue_losses.py"
 TURNS = "tests/broker/test_queue_turns.py"
 OWN = "tests/broker/test_own_leases.py"
+RUNS = "tests/sim/test_key_runs.py"
+IDS = "tests/broker/test_record_ids.py"
 TOGETHER = "tests/replica/test_verdicts_with_batch.py"
 
 
@@ -390,6 +394,88 @@ def active_worker_forgotten(patch: Patch) -> None:
 def own_lease_not_found(patch: Patch) -> None:
     """A message that has got a deadline of its own is looked for in the lease that granted it."""
     patch.setattr(Leases, "holding", lambda self, number, secret, _, tick: (number, self.named(number, secret, tick)))
+
+
+@mutant(AREA, OWN, "test_a_message_is_leased_for_longer_or_shorter_than_the_others")
+def own_lease_only_grows(patch: Patch) -> None:
+    """The lease of a single message is made longer, but never shorter."""
+
+    @instead(patch, ops, "retime")
+    def retiming(retime: Any, group: QueueGroup, op: Any, now: Now) -> Any:
+        lease = group.leases.holding(op.lease, op.secret, op.offsets[0], now.log_tick)[1]
+        return retime(group, replace(op, lease_ms=max(op.lease_ms, lease.deadline - now.log_tick if lease else 0)), now)
+
+
+@mutant(AREA, OWN, "test_a_message_is_leased_for_longer_or_shorter_than_the_others")
+def own_lease_ends_with_the_others(patch: Patch) -> None:
+    """A message that leaves its lease keeps the deadline of that, if it is the earlier one."""
+
+    @instead(patch, Lease, "part")
+    def parting(part: Any, self: Lease, deadline: int, *rest: Any) -> Any:
+        return part(self, min(deadline, self.deadline), *rest)
+
+
+@mutant(AREA, OWN, "test_a_late_acknowledgement_counts_unless_another_has_the_message")
+def late_ack_of_what_another_has(patch: Patch) -> None:
+    """A late acknowledgement takes its message from the worker that has it now."""
+
+    @instead(patch, ops, "_ack_late")
+    def acknowledging(ack_late: Any, group: QueueGroup, op: Any, offset: int, key: bytes, now: Now) -> Any:
+        for number, lease in group.leases:
+            if offset in lease.open_offsets() and not lease.producer_id:
+                return ops._settle_one(group, lease, replace(op, lease=number), offset, key, now)
+        return ack_late(group, op, offset, key, now)
+
+
+@mutant(AREA, OWN, "test_a_late_acknowledgement_does_not_overtake_an_earlier_message_of_its_key")
+def late_ack_overtakes(patch: Patch) -> None:
+    """A late acknowledgement counts though an earlier message of its key is to come again."""
+    patch.setattr(ops, "_overtakes", lambda *_: False)
+
+
+@mutant(AREA, OWN, "test_the_time_of_the_first_delivery_is_kept")
+def first_delivery_forgotten(patch: Patch) -> None:
+    """The delivery before is taken for the first."""
+
+    @instead(patch, QueueGroup, "count_delivery")
+    def counting(count_delivery: Any, self: QueueGroup, offset: int, lease: Lease) -> None:
+        count_delivery(self, offset, lease)
+        self.records.set(self.records.first_delivered, offset, lease.granted_ms)
+
+
+@mutant(AREA, RUNS, "test_nothing_overtakes_a_message_that_comes_again")
+def key_run_goes_on_after_failure(patch: Patch) -> None:
+    """A worker hands on the next message of a key, whatever became of the one before."""
+
+    def leaving(self: QueueMessage) -> None:
+        run, self._key_run = self._key_run, None
+        if run is not None:
+            run.go_on()
+
+    patch.setattr(QueueMessage, "_leave_key", leaving)
+
+
+@mutant(AREA, RUNS, "test_nothing_is_done_behind_an_acknowledgement_that_fails")
+def key_run_acknowledged_side_by_side(patch: Patch) -> None:
+    """A worker acknowledges a message of a key before it knows that the one before is done."""
+
+    @instead(patch, KeyRun, "acknowledge")
+    def acknowledging(acknowledge: Any, self: KeyRun, message: QueueMessage, answer: Any) -> None:
+        message._key_run = None
+        self._worker._settler(message.partition).ack(message.token, answer)
+        self.go_on()
+
+
+@mutant(AREA, IDS, "test_the_first_record_under_an_id_wins_whatever_later_ones_hold")
+def record_ids_forgotten(patch: Patch) -> None:
+    """Replicas do not remember the ids of records."""
+    patch.setattr(MessageIdTable, "remember_records", lambda *_: [])
+
+
+@mutant(AREA, IDS, "test_calls_that_are_under_way_together_know_of_each_other")
+def record_ids_in_flight_unknown(patch: Patch) -> None:
+    """A leader knows the id of a record only once it is committed."""
+    patch.setattr(MessageIdOverlay, "note_records", lambda *_: None)
 
 
 # -- depth -------------------------------------------------------------------------------------------------------------

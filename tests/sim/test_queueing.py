@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from raftmq.client.queue_admin import QueueSettings
+from raftmq.client.types import Acks
 from raftmq.partition.queues import ops
 from raftmq.partition.queues.commands import SettleKind, Status
 from raftmq.settings import OverflowPolicy
@@ -21,16 +22,24 @@ from raftmq.sim.plan import Plan, Step, draw
 from raftmq.sim.queueing import DEAD, LETTERS, TENDING, QueuePlan
 from raftmq.sim.retaining import POLICIES, DepthPlan
 from raftmq.sim.simulation import run_plan
+from raftmq.sim.stub_clients import StubClientPlan
 from tests.mutants.queues import (
     acknowledged_in_an_entry_of_its_own,
     active_worker_forgotten,
     expired_not_parked,
     expired_too_young,
+    first_delivery_forgotten,
     key_order_ignored,
+    key_run_goes_on_after_failure,
     known_work_published_again,
+    late_ack_of_what_another_has,
     letters_sent_under_new_ids,
     letters_taken_for_sent,
+    own_lease_ends_with_the_others,
+    own_lease_only_grows,
     partition_half_as_deep,
+    record_ids_forgotten,
+    record_ids_in_flight_unknown,
     refused_records_not_counted,
     releases_without_limit,
     retry_not_counted,
@@ -75,7 +84,7 @@ def test_messages_come_to_every_end_and_nothing_is_wrong() -> None:
         "records held beside the log",
         "trims applied",
         "leases run out",
-        "leases of single messages",
+        "leases of single messages shortened",
     )
 
 
@@ -207,6 +216,37 @@ def test_messages_end_without_a_worker_as_their_group_says() -> None:
     )
 
 
+def leasing(seed: int, *, runs: bool = False, late_acks: bool = True) -> Plan:
+    """A dense plan of a queue whose leases differ by message, and hold several of a key."""
+    plan = dense(seed, late_acks=late_acks, attempts_max=8)
+    queues = [
+        replace(queue, own_leases=True, key_run_max=4, prefetch=8, keys=2, runs=runs, tending=("redrive", "seek"))
+        for queue in plan.queues
+    ]
+    return replace(plan, queues=queues)
+
+
+def naming(seed: int) -> Plan:
+    """A dense plan without queues, with a client that gives each record an id."""
+    named = StubClientPlan("t0", 1, Acks.ALL, pause_ms=10.0, timeout_ms=200)
+    return replace(dense(3 * seed), queues=[], named=[named])
+
+
+def test_leases_differ_by_message_and_keys_keep_their_order() -> None:
+    expect_clean(
+        [run_plan(leasing(seed, runs=seed == 1)) for seed in range(2)],
+        *(f"leases of single messages {how}" for how in ("prolonged", "shortened", "ended at once")),
+        "late acknowledgements taken",
+        "late acknowledgements of what another has",
+        "messages leased behind one of their key",
+        "messages left to run to acknowledge",
+    )
+
+
+def test_no_id_is_stored_twice() -> None:
+    expect_clean([run_plan(naming(0))], "records left out for their ids")
+
+
 def closed_when_released(patch: Patch) -> None:
     """What a worker gives back is gone."""
     settle_one = ops._settle_one
@@ -235,6 +275,13 @@ BUGS: list[tuple[Callable[[Patch], None], Callable[[int], Plan], str]] = [
     (expired_too_young, losing, "Q11"),
     (releases_without_limit, losing, "Q11"),
     (active_worker_forgotten, losing, "Q12"),
+    (own_lease_only_grows, partial(leasing, late_acks=False), "Q13"),
+    (own_lease_ends_with_the_others, leasing, "Q"),
+    (late_ack_of_what_another_has, leasing, "Q"),
+    (first_delivery_forgotten, leasing, "Q13"),
+    (key_run_goes_on_after_failure, leasing, "Q7"),
+    (record_ids_forgotten, naming, "L"),
+    (record_ids_in_flight_unknown, naming, ""),
 ]
 
 
@@ -245,4 +292,4 @@ def test_a_bug_that_is_put_back_is_caught(
 ) -> None:
     bug(monkeypatch)
     errors = (run_plan(plan(seed)).error for seed in range(10 if caught_by == "Q9" else 4))
-    assert any(error.startswith(caught_by) for error in errors)
+    assert any(error and error.startswith(caught_by) for error in errors)

@@ -24,6 +24,7 @@ def all_invariants(nodes: dict[int, SimNode], oracle: Oracle, histories: Histori
         groups.EqualGroups(), clients.ClientHistory(), queues.ExclusiveToken(), queues.NoRedelivery(),
         queues.NoVanish(), queues.Attempts(), queues.LeasesApart(), queues.OnePlace(), queues.KeyOrder(),
         queues.EffectivelyOnce(), queues.DeadLetters(), queues.Limits(), queues.OneActiveWorker(),
+        queues.OwnLeases(),
         transactions.StableEnd(), transactions.Decisions(histories), transactions.EqualCoordinators(),
         transactions.OneFate(histories), compaction.NewestOfEachKey(histories),
     ]  # fmt: skip

@@ -1,4 +1,4 @@
-"""Q1 to Q9, Q11 and Q12: deliveries of queue groups, by what workers were answered and by what the log says."""
+"""Q1 to Q9, and Q11 to Q13: deliveries of queue groups, by what workers were answered and by what the log says."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ from raftmq.testkit.properties.queues import (
 class ExclusiveToken(Invariant):
     """Q1: a delivery token is exclusive: it is given to one worker, of the settlements on it one kind is accepted, and
     none when a worker has the message under a newer token. What a worker is answered to its settlement is what the log
-    says. Exceptions: the same settlement again is answered the same; a message that its group begins anew, or that is
-    driven again, is another one."""
+    says. Exceptions: late acknowledgements (Q13); the same settlement again is answered the same; a message that its
+    group begins anew, or that is driven again, is another one."""
 
     name = "Q1 exclusive token"
 
@@ -99,6 +99,7 @@ class NoVanish(Invariant):
                 or offset in group.purged
                 or offset in group.cancelled
                 or offset in group.transacted
+                or offset in group.acked_late
                 or offset in group.removed
                 or (offset in group.dropped and settings.at_overflow == "drop")
                 or (judged.can_skip and offset < truth.gone_below),
@@ -193,13 +194,17 @@ class OnePlace(Invariant):
 
 
 class KeyOrder(Invariant):
-    """Q7: keys keep their order, as ``queue_key_order`` has it. Exceptions: its group begins anew, or a message is
-    redriven."""
+    """Q7: keys keep their order, as ``queue_key_order`` has it; and by the log, no message is acknowledged while an
+    earlier one of its key is yet to come again. Exceptions: its group begins anew, or a message is redriven."""
 
     name = "Q7 key order"
 
     def final(self, final: Final) -> None:
         self.expect_none(queue_key_order(final.lives))
+        for judged in final.queues:
+            for partition, group in judged.groups.items():
+                for offset, later in group.overtaken.items():
+                    self.violated(f"{judged.history.name}, {partition} offset {offset}: {later} was done before it")
 
 
 KEYS_ENOUGH = 10_000
@@ -394,3 +399,17 @@ class OneActiveWorker(Invariant):
                 others = judged.groups[delivery.partition].beside[delivery.lease]
                 active = [name for name in others if final.oracle.left_at.get(name, NEVER) > delivery.time]
                 self.require(not active, f"{judged.history.name}, {delivery}: {sorted(active)} had messages, too")
+
+
+class OwnLeases(Invariant):
+    """Q13: by the log's own ticks, each message is its worker's exactly until the end that it was last given, alone or
+    with the others of its lease: nobody else is granted it before, and no settlement counts afterwards. It is told when
+    it was first delivered. Exception: with ``late_acks`` an acknowledgement may count later, while nobody has it."""
+
+    name = "Q13 own leases"
+
+    def final(self, final: Final) -> None:
+        for judged in final.queues:
+            for partition, group in judged.groups.items():
+                for wrong in group.holdings.wrong:
+                    self.violated(f"{judged.history.name}, {partition} {wrong}")

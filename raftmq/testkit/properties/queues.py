@@ -18,7 +18,7 @@ def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
 def queue_tokens(history: History) -> Findings:
     """Q1. A delivery token is exclusive: no token is given to two workers, at most one kind of settlement is accepted
     on it, and none that is said when a worker has the message under a newer token, unless it repeats what was said
-    before."""
+    before. Acknowledgements that may come late are judged by Q5."""
     found = Findings()
     for queue, deliveries in _messages(history):
         for position, delivery in enumerate(deliveries):
@@ -39,14 +39,15 @@ def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], fo
     for settlement in queue.said(delivery):
         if settlement.outcome == Outcome.OK and settlement.kind != "extend":
             found.examined += 1
-            if taken and taken[0].kind != settlement.kind:
+            if taken and taken[0].kind != settlement.kind and not queue.may_be_late(settlement):
                 found.add(
                     f"{queue.name}, {delivery}: of lease {delivery.lease} {taken[0].kind} was accepted, and at "
                     f"{seconds(settlement.returned)} {settlement.kind} too"
                 )
             taken.append(settlement)
         outdated = next((new for new in newer if new.time < settlement.invoked), None)
-        if settlement.outcome == Outcome.OK and outdated is not None and settlement.kind not in maybe:
+        is_excused = settlement.kind in maybe or queue.may_be_late(settlement)
+        if settlement.outcome == Outcome.OK and outdated is not None and not is_excused:
             found.add(
                 f"{queue.name}, {delivery}: {settlement.kind} under lease {delivery.lease}, said at "
                 f"{seconds(settlement.invoked)}, was accepted, though lease {outdated.lease} had been given out at "
@@ -58,7 +59,7 @@ def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], fo
 
 def queue_no_redelivery(history: History) -> Findings:
     """Q2. What is done stays done: a message whose acknowledgement, or parking, was accepted is never handed out under
-    a newer lease."""
+    a newer lease. Acknowledgements that may come late are judged by Q5."""
     found = Findings()
     for queue, deliveries in _messages(history):
         closed = next(
@@ -66,7 +67,7 @@ def queue_no_redelivery(history: History) -> Findings:
                 settlement
                 for delivery in deliveries
                 for settlement in queue.said(delivery)
-                if settlement.kind in CLOSING and settlement.outcome == Outcome.OK
+                if settlement.kind in CLOSING and settlement.outcome == Outcome.OK and not queue.may_be_late(settlement)
             ),
             None,
         )
@@ -167,7 +168,7 @@ def _failed(queue: Queue, delivery: Delivery) -> tuple[int, int]:
         for settlement in queue.said(delivery)
         if settlement.kind != "extend" and settlement.outcome != Outcome.FAIL
     ]
-    sure = [result for result in ended if result.outcome == Outcome.OK]
+    sure = [result for result in ended if result.outcome == Outcome.OK and not queue.may_be_late(result)]
     if sure:
         return (1, 1) if sure[0].kind == "retry" else (0, 0)
     expired = 1 if queue.expiry_fails else 0
@@ -176,6 +177,7 @@ def _failed(queue: Queue, delivery: Delivery) -> tuple[int, int]:
 
 def _parked(queue: Queue, found: Findings) -> None:
     limit = queue.attempts_max
+    acked_late = queue.taken("ack", Outcome.OK, Outcome.INFO) if queue.late_acks else ()
     for message, left in queue.left.items():
         if left.state == "parked" and left.reason in AT_LIMIT:
             found.examined += 1
@@ -190,7 +192,7 @@ def _parked(queue: Queue, found: Findings) -> None:
             found.examined += 1
             is_last = settlement.kind == "park" or 0 < limit <= delivery.failures + 1
             is_parked = delivery.message in queue.left and queue.left[delivery.message].state in ENDED
-            if is_last and not is_parked:
+            if is_last and not is_parked and delivery.message not in acked_late:
                 found.add(
                     f"{queue.name}, {delivery}: {settlement.kind} after {delivery.failures} failures did not park it"
                 )
@@ -200,7 +202,8 @@ def _parked(queue: Queue, found: Findings) -> None:
 
 def queue_leases(history: History) -> Findings:
     """Q5. Leases of one message do not overlap, where clocks run at one rate: no worker is given a message before the
-    moment until which, by its own monotonic clock, the holder before had it, unless that one had settled it."""
+    moment until which, by its own monotonic clock, the holder before had it, unless that one had settled it.
+    Where acknowledgements may come late, none is accepted while another worker has the message, or will."""
     found = Findings()
     for queue, deliveries in _messages(history):
         for position, delivery in enumerate(deliveries):
@@ -214,16 +217,34 @@ def queue_leases(history: History) -> Findings:
                     f"{seconds(delivery.time)} until {seconds(until)}, {overlapping.client} under lease "
                     f"{overlapping.lease} from {seconds(overlapping.time)}"
                 )
+            if queue.late_acks:
+                _late(queue, delivery, following, found)
     return found
+
+
+def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], found: Findings) -> None:
+    """Whenever it was accepted, it was by `returned`; a lease that surely lasts beyond that was granted before it, and
+    then held, or after it."""
+    for settlement in queue.said(delivery):
+        if settlement.kind == "ack" and settlement.outcome == Outcome.OK:
+            found.examined += 1
+            for new in following:
+                if max(new.time, settlement.returned) < _until(queue, new):
+                    found.add(
+                        f"{queue.name}, {delivery}: ack under lease {delivery.lease} was accepted at "
+                        f"{seconds(settlement.returned)}, and {new.client} had it after that under lease {new.lease}"
+                    )
 
 
 def _until(queue: Queue, delivery: Delivery) -> int:
     """Until when the worker had the message, by its own clock. Any settlement except an extension ends this time when
-    the worker sends it."""
+    the worker sends it; an extension of this message alone may shorten it."""
     until = delivery.until
     for settlement in queue.said(delivery):
         if settlement.kind != "extend":
             return min(until, settlement.invoked)
+        if settlement.alone_us is not None and settlement.outcome != Outcome.FAIL:
+            until = min(until, settlement.invoked + settlement.alone_us)
         if settlement.outcome == Outcome.OK:
             until = max(until, settlement.until)
     return until
@@ -262,7 +283,9 @@ def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Find
             for settlement in queue.settlements
             if settlement.partition == partition and settlement.kind == kind
         ]
-        sure = len({token for token, outcome in tokens if outcome == Outcome.OK})
+        # Late ones of the same message are all accepted, and counted once.
+        is_once = kind == "ack" and queue.late_acks
+        sure = len({token[:2] if is_once else token for token, outcome in tokens if outcome == Outcome.OK})
         most = len({token for token, outcome in tokens if outcome != Outcome.FAIL})
         found.examined += 1
         if not sure <= counted <= most:
@@ -272,7 +295,8 @@ def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Find
 def queue_key_order(history: History) -> Findings:
     """Q7. A group that is ordered by key hands out a key's next message only when the one before is acknowledged or
     parked: along the leases of a partition the offsets of a key do not fall, and a worker that had an earlier one has
-    closed it, or failed for the last time, before a later one comes."""
+    closed it, or failed for the last time, before a later one comes. Where workers lease several of a key at once, they
+    may go back to an earlier one, but never once a later one is closed."""
     found = Findings()
     for queue in history.queues.values():
         if queue.ordered:
@@ -283,23 +307,39 @@ def queue_key_order(history: History) -> Findings:
 def _key_order(queue: Queue, found: Findings) -> None:
     closed = _closed(queue)
     last: dict[tuple[str, str], Delivery] = {}
+    furthest: dict[tuple[str, str], tuple[int, int]] = {}
+    """The highest offset of each key that is surely closed, and since when."""
     for delivery in sorted(
         queue.deliveries, key=lambda delivery: (delivery.partition, delivery.lease, delivery.offset)
     ):
         before = last.get((delivery.partition, delivery.key))
         last[delivery.partition, delivery.key] = delivery
-        if before is None or before.offset == delivery.offset:
+        done, since = furthest.get((delivery.partition, delivery.key), (-1, 0))
+        if delivery.offset > done and (at := _closed_in_time(queue, delivery)) is not None:
+            furthest[delivery.partition, delivery.key] = delivery.offset, at
+        if before is None or (before.offset == delivery.offset and not queue.key_runs):
             continue
         found.examined += 1
         where = (
             f"{queue.name}, {delivery}, key {delivery.key!r}: under lease {delivery.lease}, at {seconds(delivery.time)}"
         )
-        if delivery.offset < before.offset:
+        if queue.key_runs and delivery.offset <= before.offset:
+            if done > delivery.offset and since < delivery.time:
+                found.add(f"{where}, comes after offset {done} was closed")
+        elif delivery.offset < before.offset:
             found.add(f"{where}, comes after offset {before.offset} under lease {before.lease}")
-        elif delivery.lease == before.lease:
+        elif delivery.lease == before.lease and not queue.key_runs:
             found.add(f"{where}, comes together with offset {before.offset}")
         elif closed.get(before.message, delivery.time) > delivery.time:
             found.add(f"{where}, comes before a worker has closed offset {before.offset}")
+
+
+def _closed_in_time(queue: Queue, delivery: Delivery) -> int | None:
+    """When its worker was told that it had closed the message, within the lease that it began with; None: never."""
+    for settlement in queue.said(delivery):
+        if settlement.kind in CLOSING and settlement.outcome == Outcome.OK and settlement.invoked < delivery.until:
+            return settlement.returned
+    return None
 
 
 def _closed(queue: Queue) -> dict[Message, int]:
