@@ -55,7 +55,7 @@ soak: $(STAMP) ## MINUTES of full load: elections, memory of the nodes, and that
 CHAOS ?= kill-leader kill-all pause-leader die-at-sync die-at-write die-at-move isolate-leader mute-leader deaf-leader \
 	one-link black-hole hold-then-deliver disk-full sync-error slow-sync power-cut bit-flip clock-jump moving-replicas \
 	outlived-follower zombie-producer timed-out-sends wiped-directory metadata-churn not-idempotent \
-	queue-kill-leader queue-paused-worker queue-lost-workers queue-ordered queue-effectively-once \
+	queue-kill-leader queue-paused-worker queue-lost-workers queue-ordered queue-own-leases queue-effectively-once \
 	group-zombie group-lost-members group-coordinator-killed kafka-kill-leader \
 	amqp-kill-leader amqp-paused-node amqp-cut-off-node transactions-kill-leader newest-kill-leader
 

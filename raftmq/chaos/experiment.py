@@ -132,6 +132,12 @@ class WorkQueue(Model):
     attempts_max: Annotated[int, Field(ge=1)] = 4
     ordered: bool = False
     """By key."""
+    key_run_max: Annotated[int, Field(ge=1, le=1000)] = 1
+    """Messages of one key that a worker leases at once."""
+    own_leases: bool = False
+    """Workers make the leases of single messages longer and shorter, down to nothing."""
+    late_acks: bool = False
+    """An acknowledgement counts after its lease, unless another worker has the message."""
     ack_and_publish: bool = False
     """Every acknowledgement publishes a result in the same step. Results come back as messages, of which none come."""
     processes: bool = False

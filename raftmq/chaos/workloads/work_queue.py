@@ -28,6 +28,9 @@ HANDS = 6
 """Messages that an ordinary worker works on at a time."""
 WORDS = (("ack", 78), ("retry", 8), ("release", 5), ("park", 1), ("extend", 4), ("contradict", 4))
 """What an ordinary worker does with a message, and how often of a hundred times."""
+OWN_WORDS = (*WORDS, ("longer", 4), ("shorter", 8), ("at once", 8))
+"""The same, with leases of single messages."""
+SHORT_MS = 200
 LATE_S = 0.7
 REST_S = 1.0
 RESULT = ("result", b"")
@@ -63,9 +66,9 @@ async def _work(plan: WorkQueue, queue: WatchedQueue, number: int, seed: int) ->
     load = queue.load
     settings = QueueSettings(
         ordered_by_key=plan.ordered, lease_ms=plan.lease_ms, attempts_max=plan.attempts_max,
-        backoff_first_ms=BACKOFF_FIRST_MS, backoff_max_ms=BACKOFF_MAX_MS,
+        backoff_first_ms=BACKOFF_FIRST_MS, backoff_max_ms=BACKOFF_MAX_MS, late_acks=plan.late_acks,
     )  # fmt: skip
-    await queue.make(settings)
+    await queue.make(settings, key_runs=plan.key_run_max > 1)
     async with asyncio.TaskGroup() as workers:
         for position, name in enumerate(names(plan, number)):
             if plan.processes:
@@ -83,12 +86,12 @@ class WatchedQueue:
         load.is_drained.append(self.is_drained)
         load.last_readings.append(self.read_out)
 
-    async def make(self, settings: QueueSettings, *, by_value: bool = False) -> None:
-        """`by_value`: its workers are told no offsets."""
+    async def make(self, settings: QueueSettings, *, by_value: bool = False, key_runs: bool = False) -> None:
+        """`by_value`: its workers are told no offsets. `key_runs`: they lease several messages of a key at once."""
         load = self.load
         load.recorder.write(
             "queue", queue=self.name, attempts_max=settings.attempts_max, ordered=settings.ordered_by_key,
-            expiry_fails=settings.expiry_is_failure, by_value=by_value,
+            expiry_fails=settings.expiry_is_failure, by_value=by_value, late_acks=settings.late_acks, key_runs=key_runs,
         )  # fmt: skip
         async with load.client() as client:
             while True:
@@ -151,8 +154,8 @@ class _Worker:
                 async with (
                     load.client() as client,
                     client.queue(
-                        load.topic, self.group, worker=self.name, prefetch=hands,
-                        unavailable_timeout_ms=UNAVAILABLE_TIMEOUT_MS,
+                        load.topic, self.group, worker=self.name, prefetch=hands * self.plan.key_run_max,
+                        unavailable_timeout_ms=UNAVAILABLE_TIMEOUT_MS, key_run_max=self.plan.key_run_max,
                     ) as worker,
                 ):  # fmt: skip
                     await asyncio.gather(*(self._hand(worker) for _ in range(hands)))
@@ -174,11 +177,20 @@ class _Worker:
                 await self._work(message)
 
     async def _work(self, message: QueueMessage) -> None:
-        words, weights = zip(*WORDS, strict=True)
+        words, weights = zip(*(OWN_WORDS if self.plan.own_leases else WORDS), strict=True)
         (word,) = self.rng.choices(words, weights)
         match word:
             case "extend":
                 await self._say(message, "extend")
+                await self._say(message, "ack")
+            case "longer":
+                # Past the end of the lease that it came in.
+                await self._say(message, "extend", 2 * self.plan.lease_ms)
+                await self.load.pause(1.3 * self.plan.lease_ms / 1000)
+                await self._say(message, "ack")
+            case "shorter" | "at once":
+                await self._say(message, "extend", SHORT_MS if word == "shorter" else 0)
+                await self.load.pause(self.rng.uniform(0, 2 * SHORT_MS) / 1000)
                 await self._say(message, "ack")
             case "contradict":
                 # Two settlements on one delivery, the first of them twice: the second word must not count.
@@ -208,12 +220,14 @@ class _Worker:
             "lease": unpack_token(message.token).lease,
         }
 
-    async def _say(self, message: QueueMessage, settlement: str) -> None:
+    async def _say(self, message: QueueMessage, settlement: str, alone_ms: int | None = None) -> None:
+        """`alone_ms`: of an extension that is for this message only."""
         recorder = self.load.recorder
         publishes = settlement == "ack" and self.plan.ack_and_publish and RESULT not in message.headers
         # Said again it is another one: only one of them may be published.
         results = [recorder.new_value()] if publishes else []
-        said = self.load.operation("verdict", **self._about(message), verdict=settlement, results=results)
+        alone = {} if alone_ms is None else {"alone": 1000 * alone_ms}
+        said = self.load.operation("verdict", **self._about(message), verdict=settlement, results=results, **alone)
         with suppress(RaftmqError), said as answer:
             if results:
                 await self._hand_over(message, results)
@@ -226,7 +240,7 @@ class _Worker:
             elif settlement == "park":
                 await message.park("planned")
             else:
-                await message.extend(self.plan.lease_ms)
+                await message.extend(self.plan.lease_ms if alone_ms is None else alone_ms, alone=bool(alone))
                 answer |= {"t": recorder.now_us, "left": message.lease_left_ms * 1000}
 
     async def _hand_over(self, message: QueueMessage, results: list[int]) -> None:

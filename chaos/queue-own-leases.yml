@@ -1,0 +1,15 @@
+name: queue-own-leases
+shows: Leases that differ by message, late acknowledgements and several messages of a key at once give no message to two workers, and keep keys in order, when leaders die.
+duration: 26
+workloads:
+  - {workload: produce, producers: 1, rate: 15, keys: 8}
+  - {workload: work-queue, workers: 2, late: 0, deserters: 1, lease_ms: 1500, own_leases: true, late_acks: true}
+  - {workload: work-queue, workers: 2, late: 0, deserters: 0, lease_ms: 1500, own_leases: true, late_acks: true,
+     ordered: true, key_run_max: 5}
+  - {workload: consume}
+  - {workload: latest}
+faults:
+  - {fault: kill, target: leader, at: 6, lasts: 4}
+  - {fault: pause, target: leader, at: 16, lasts: 4}
+also: [queue-tokens, queue-no-redelivery, queue-no-vanish, queue-attempts, queue-leases, queue-counts, queue-key-order]
+minimum: {acknowledged: 200}
