@@ -62,7 +62,7 @@ def number(ask: Json, name: str, low: int, high: int, default: T) -> int | T:
     if value is None:
         return default
     if type(value) is not int or not low <= value <= high:
-        raise invalid(name, value, f"Must be between {low} and {high}.")
+        raise invalid(name, value, f"{name} must be >= {low} and <= {high}.")
     return value
 
 

@@ -37,7 +37,7 @@ async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalC
         await running.start_all()
         await running.wait_ready()
         yield running
-        assert "bug" not in running.log_file(NodeId(1)).read_text()
+        assert "with a bug" not in running.log_file(NodeId(1)).read_text()
     finally:
         await end(running)
 

@@ -27,7 +27,7 @@ MOTO_ELSEWHERE = (
 )  # fmt: skip
 """These name other hosts, or know moto's port by heart."""
 MOTO_DIFFERS = (
-    "permissions", "permission_errors", "create_queue_kms",  # not offered
+    "permissions", "permission_errors", "create_queue_kms", "raises_purge_in_progress",  # not offered
     "visibility_on_old_message",  # a handle of a lease that has ended hides nothing
     "with_different_attributes_fail", "message_retention_period", "more_than_15_minutes",  # send what SQS refuses, too
 )  # fmt: skip
@@ -66,7 +66,7 @@ async def test_those_of_moto(cluster: LocalCluster, tmp_path: Path) -> None:
         PYTHONPATH=packages, TEST_SERVER_MODE="true", TEST_SERVER_MODE_ENDPOINT=endpoint(cluster),
         MOTO_CALL_RESET_API="false", **amazon(cluster),
     )  # fmt: skip
-    assert passed(said) >= 125
+    assert passed(said) >= 131
 
 
 async def test_those_of_kombu(cluster: LocalCluster, tmp_path: Path) -> None:
