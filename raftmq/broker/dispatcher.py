@@ -53,6 +53,7 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.ids import CONTROLLER_GROUP, GroupId, NodeId, Term
+from raftmq.pace import next_turn
 from raftmq.records.wire import parse_request
 from raftmq.replica.local_partitions import LocalPartitions
 from raftmq.replica.membership import no_leader
@@ -349,7 +350,7 @@ class CallDispatcher:
         """End streams whose callers have lost their session: it has expired, or the user was deleted or has another
         password. Until cancelled."""
         while True:
-            await asyncio.sleep(CALLERS_CHECKED_EVERY_S)
+            await next_turn(CALLERS_CHECKED_EVERY_S)
             for stream in tuple(self._open):
                 try:
                     await stream.check_caller()

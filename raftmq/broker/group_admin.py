@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 
@@ -25,6 +24,7 @@ from raftmq.frozen import frozen
 from raftmq.ids import GroupId
 from raftmq.metadata.features import OFFSETS_LEFT
 from raftmq.metadata.image import MetadataImage, TopicRecord
+from raftmq.pace import next_turn
 from raftmq.ports import Clock
 from raftmq.v1 import broker_pb2, groups_pb2
 
@@ -143,7 +143,7 @@ class LagWatch:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await next_turn(INTERVAL_S)
             await self.look()
 
     async def look(self) -> None:

@@ -15,7 +15,6 @@ node that restarts begins to measure anew.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -29,6 +28,7 @@ from raftmq.metadata.events import Event, NodeRegistered
 from raftmq.metadata.features import CLUSTER_VERSION, Hold
 from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.placement import Transfer, plan_transfers, plan_voters
+from raftmq.pace import next_turn
 from raftmq.ports import Clock, DiskLevel, Forward
 from raftmq.raft.types import Membership
 from raftmq.replica import membership
@@ -44,9 +44,9 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 TRANSFER_LEADER = "/raftmq.v1.Cluster/TransferLeader"
-INTERVAL_S = 0.25
+INTERVAL_S = 0.3
 CALL_TIMEOUT_MS = 3_000
-BALANCE_EVERY = 8
+BALANCE_EVERY = 7
 """In rounds of ``INTERVAL_S``: leaders are moved back every two seconds, a few at a time."""
 TRANSFERS_AT_ONCE = 10
 REST_AFTER_TRANSFER_MS = 60_000
@@ -92,7 +92,7 @@ class ControlLoop:
     async def run(self) -> None:
         rounds = 0
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await next_turn(INTERVAL_S)
             rounds += 1
             try:
                 self._leave_bad_disks()

@@ -18,7 +18,6 @@ their own configuration does not name).
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection, Mapping
 from typing import TypeGuard
 
@@ -32,6 +31,7 @@ from raftmq.ids import NodeId, ReplicaId
 from raftmq.internal.v1 import peer_pb2
 from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.operations import check_address
+from raftmq.pace import next_turn
 
 Address = tuple[str, int]
 """Host and port for other nodes."""
@@ -163,7 +163,7 @@ class PeerDiscovery:
         """Look once a second whether there is a controller and all nodes are reached, until cancelled."""
         alone = 0
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await next_turn(INTERVAL_S)
             alone = 0 if self._has_controller() else alone + 1
             if alone >= LOOKS_BEFORE_ASKING:
                 await self._ask_around()

@@ -6,12 +6,12 @@ line follows.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 import structlog
 
 from raftmq.ids import CONTROLLER_GROUP, GroupId, NodeId, PartitionId
+from raftmq.pace import next_turn
 from raftmq.replica.manager import ReplicaManager
 from raftmq.replica.membership import SILENT_AFTER_MS, missing
 
@@ -35,7 +35,7 @@ class QuorumWatch:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await next_turn(INTERVAL_S)
             self.look()
 
     def look(self) -> None:

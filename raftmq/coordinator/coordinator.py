@@ -26,6 +26,7 @@ from raftmq.frozen import frozen
 from raftmq.ids import GroupId, Term, Tick
 from raftmq.metadata.features import OFFSETS_EXPIRE
 from raftmq.metadata.image import MetadataImage, TopicRecord
+from raftmq.pace import next_turn
 from raftmq.ports import Clock
 from raftmq.records.state import TopicKind
 from raftmq.replica.local_partitions import LocalPartitions
@@ -278,8 +279,10 @@ class Coordinator:
     async def run(self) -> None:
         try:
             while True:
-                await asyncio.sleep(INTERVAL_S)
+                await next_turn(INTERVAL_S)
                 self.look()
+                if not (self._sessions or self._changes or self._tending):
+                    await self._host.until_coordinating(GroupsMachine)
         finally:
             for task in self._tending.values():
                 task.cancel()

@@ -32,6 +32,7 @@ from raftmq.ids import GroupId, Tick
 from raftmq.internal.v1 import groups_pb2
 from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.topics import GROUPS_TOPIC
+from raftmq.pace import next_turn
 from raftmq.ports import Clock, Forward
 from raftmq.protobuf import from_message, to_fields
 from raftmq.replica.depth import Starts
@@ -83,7 +84,7 @@ class GroupPositions:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await next_turn(INTERVAL_S)
             try:
                 await self.look()
             except RaftmqError as error:

@@ -26,6 +26,7 @@ from raftmq.coordinator.proposals import COMMAND_TIMEOUT_MS, Proposals
 from raftmq.coordinator.transaction_ends import TransactionEnds
 from raftmq.errors import NotReady, RaftmqError, UnknownTransaction
 from raftmq.ids import GroupId, ProducerId, Tick
+from raftmq.pace import next_turn
 from raftmq.ports import Clock
 from raftmq.replica.local_partitions import LocalPartitions
 from raftmq.transactions import commands
@@ -251,8 +252,10 @@ class TransactionCoordinator:
     async def run(self) -> None:
         try:
             while True:
-                await asyncio.sleep(INTERVAL_S)
+                await next_turn(INTERVAL_S)
                 self.look()
+                if not self._tending:
+                    await self._host.until_coordinating(TransactionsMachine)
         finally:
             for task in (*self._tending.values(), *(telling.task for telling in self._telling.values())):
                 if task is not None:

@@ -27,6 +27,7 @@ from raftmq.kafka.session import Address
 from raftmq.kafka.topics import TopicHandlers
 from raftmq.kafka.transaction_tools import TransactionToolHandlers
 from raftmq.kafka.transactions import TransactionHandlers
+from raftmq.pace import next_turn
 from raftmq.rpc.door import Door, MakeContext
 from raftmq.rpc.interceptor import CallCounts
 from raftmq.rpc.shared_port import PlainTextClients
@@ -100,7 +101,7 @@ class KafkaHandlers:
     async def run(self) -> None:
         """Look after consumer groups, until cancelled."""
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_turn(LOOK_EVERY_S)
             self._groups.look()
             self._members.forget_silent()
 

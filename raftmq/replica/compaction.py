@@ -22,7 +22,6 @@ knows how old its records are.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -30,6 +29,7 @@ from typing import TYPE_CHECKING
 from raftmq.errors import RaftmqError
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId, LogIndex, Offset
+from raftmq.pace import next_turn
 from raftmq.partition import commands
 from raftmq.partition.commands import FoldCommand, TrimCommand
 from raftmq.partition.compaction import following, old_deletions
@@ -190,7 +190,7 @@ class Expiry:
     async def run(self) -> None:
         """Until cancelled."""
         while True:
-            await asyncio.sleep(self.INTERVAL_S)
+            await next_turn(self.INTERVAL_S)
             led = self._replicas.led.items()
             for group_id in sorted(group_id for group_id, group in led if group.folding.base is not None):
                 await self.expire(group_id)

@@ -160,6 +160,7 @@ class LeaderTable:
         self.led: dict[GroupId, Replica] = {}
         """Groups with a leadership here."""
         self.coordinated: dict[GroupId, Replica] = {}
+        self.on_coordinating: list[Callable[[], None]] = []
         """Those of them that are no partitions of users: of the controller, of consumer groups, of transactions."""
         self.news = 0
         """Counts the notices that were taken."""
@@ -187,6 +188,8 @@ class LeaderTable:
             self.led[group.id] = group
             if machine is None:
                 self.coordinated[group.id] = group
+                for began in self.on_coordinating:
+                    began()
             self._events.leadership_began(group)
         leader = group.node.leader
         if leader is not None and not leads:

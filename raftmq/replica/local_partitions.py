@@ -73,6 +73,17 @@ class LocalPartitions(PartitionReader):
 
     # -- who leads -------------------------------------------------------------------------------------------------
 
+    async def until_coordinating(self, kind: type) -> None:
+        """Return once this node leads a group whose machine is of that `kind`: until then its upkeep has no work."""
+        replicas, began = self.replicas, asyncio.Event()
+        replicas.on_coordinating.append(began.set)
+        try:
+            while not any(isinstance(group.machine, kind) for group in replicas.coordinated.values()):
+                began.clear()
+                await began.wait()
+        finally:
+            replicas.on_coordinating.remove(began.set)
+
     def leads(self, group_id: GroupId) -> bool:
         """This node leads the group (its first entry of the term may still be under way)."""
         group = self.replicas.group(group_id)

@@ -33,6 +33,7 @@ from raftmq.errors import PreconditionFailed
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId, LogIndex, Offset, Tick
 from raftmq.machines import AnyMachine
+from raftmq.pace import turn_after
 from raftmq.partition import commands
 from raftmq.partition.commands import TrimCommand
 from raftmq.partition.machine import PartitionMachine
@@ -236,7 +237,7 @@ class LogMaintenance:
         """If it is time: what is to be written. It needs no sync of its own: whatever is lost of it is replayed."""
         if now < self._next_flush:
             return []
-        self._next_flush = Tick(now + self._flush_interval)
+        self._next_flush = turn_after(now, self._flush_interval)
         outbox = RoundOutput(0)
         for group_id in sorted(self._unflushed):
             self._hosted[group_id].flush(outbox)
@@ -250,7 +251,7 @@ class LogMaintenance:
         proposal."""
         proposed: list[GroupId] = []
         if now >= self._next_windows:
-            self._next_windows = Tick(now + self._flush_interval)
+            self._next_windows = turn_after(now, self._flush_interval)
             proposed += [group_id for group_id in sorted(self._unset) if self._set(group_id, now, wall_ms)]
         if now >= self._next_trim:
             proposed += self._trim(now, wall_ms)
@@ -266,7 +267,7 @@ class LogMaintenance:
         return leadership.remember_ids(window, now, wall_ms)
 
     def _trim(self, now: Tick, wall_ms: int) -> list[GroupId]:
-        self._next_trim = Tick(now + self._trim_interval)
+        self._next_trim = turn_after(now, self._trim_interval)
         return [
             group_id
             for group_id, group in sorted(item for item in self._hosted.items() if item[1].leadership is not None)

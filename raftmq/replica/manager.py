@@ -178,6 +178,11 @@ class ReplicaManager:
         return self._leading.coordinated
 
     @property
+    def on_coordinating(self) -> list[Callable[[], None]]:
+        """Are called whenever ``coordinated`` has gained a group."""
+        return self._leading.on_coordinating
+
+    @property
     def leader_news(self) -> int:
         """Another number whenever another leader, or in-sync set, of any group is known."""
         return self._leading.news

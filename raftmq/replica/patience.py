@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from raftmq.ids import NodeId, ReplicaId, Tick
+from raftmq.pace import turn_after
 from raftmq.raft.config import RaftConfig
 
 if TYPE_CHECKING:
@@ -83,7 +84,7 @@ class Patience:
                                     └─────────────────────────────────> Patience here: an election timeout for each
         late acknowledgements ──> Lateness of a node's answers ───────> leader, and one for majorities
 
-    A loop on time is not enough: on its way a message needs a turn of several threads on both nodes. Where that takes
+    A loop on time is not enough: on its way a message waits behind others, on both nodes. Where that takes
     seconds, votes come too late for an election that is given one. So how late answers to heartbeats come counts, too.
 
     ``RaftConfig`` says why replicas with different timeouts agree all the same. The configured timeout is the least,
@@ -114,7 +115,7 @@ class Patience:
             return False
         if self.next_beat:  # before the first one there is a start, which takes its time
             self._own.note(now - self.next_beat)
-        self.next_beat = Tick(now + self._interval)
+        self.next_beat = turn_after(now, self._interval)
         self._reckon(now)
         return True
 

@@ -23,6 +23,7 @@ import structlog
 
 from raftmq.errors import MemoryPressure
 from raftmq.frozen import frozen
+from raftmq.pace import next_turn, until_turn_s
 from raftmq.ports import DiskLevel, StorageError, StorageExhausted
 from raftmq.raft.messages import AppendEntries
 from raftmq.raft.types import Entry, EntryKind
@@ -153,7 +154,7 @@ class MemoryWatch:
 
     async def _run(self) -> None:
         while True:
-            await asyncio.sleep(LOOK_EVERY_S)
+            await next_turn(LOOK_EVERY_S)
             self.look()
             if self._budget.is_tight and time.monotonic() - self._trimmed_at >= TRIM_EVERY_S:
                 await asyncio.to_thread(self._trim)
@@ -329,7 +330,7 @@ class SpaceWatch:
     async def _run(self) -> None:
         while not self._stopping.is_set():
             try:
-                async with asyncio.timeout(self._pause_s()):
+                async with asyncio.timeout(until_turn_s(self._pause_s())):
                     await self._stopping.wait()
             except TimeoutError:
                 await self.look()

@@ -89,14 +89,17 @@ def encode_frame(frame: Frame) -> list[Piece]:
         ack = peer_pb2.Frame()
         _encode_heartbeat_ack(frame.heartbeat_ack, ack.heartbeat_ack)
         pieces.append(Piece(ack.SerializeToString(), Lane.HEARTBEAT_ACK))
+    if not frame.messages and not frame.notices:
+        return pieces
     control = peer_pb2.Frame()
     data: list[Piece] = []
     for item in frame.messages:
         if isinstance(item.message, AppendEntries):
-            append = peer_pb2.Frame(messages=[_encode_message(item)])
+            append = peer_pb2.Frame()
+            _encode_message(item, append.messages.add())
             data.append(Piece(append.SerializeToString(), Lane.DATA))
         else:
-            control.messages.append(_encode_message(item))
+            _encode_message(item, control.messages.add())
     for notice in frame.notices:
         control.notices.add(group=notice.group, term=notice.term, leader_node=notice.leader, in_sync=notice.in_sync)
     if control.messages or control.notices:
@@ -128,24 +131,23 @@ def _encode_heartbeat_ack(ack: NodeHeartbeatAck, to: peer_pb2.NodeHeartbeatAck) 
 
 
 def _encode_terms(terms: dict[GroupId, Term], to: peer_pb2.LedSet) -> None:
+    if not terms:
+        return
     groups = sorted(terms)
     to.groups.extend(groups)
     to.terms.extend([terms[group] for group in groups])
 
 
-def _encode_message(item: GroupMessage) -> peer_pb2.RaftMessage:
-    message = item.message
-    to = peer_pb2.RaftMessage(
-        group=item.group,
-        source=peer_pb2.ReplicaId(node=message.source.node, store=message.source.store),
-        target=peer_pb2.ReplicaId(node=message.target.node, store=message.target.store),
-        term=message.term,
-    )
+def _encode_message(item: GroupMessage, to: peer_pb2.RaftMessage) -> None:
+    """In place: a message that is made by itself is copied into its frame, with all its entries."""
+    message, source, target = item.message, to.source, to.target
+    to.group, to.term = item.group, message.term
+    source.node, source.store = message.source
+    target.node, target.store = message.target
     name, fill = _ENCODERS[type(message)]
     body = getattr(to, name)
     body.SetInParent()  # a body of zeros is still a body
     fill(message, body)
-    return to
 
 
 def _fill_request_vote(message: RequestVote, to: peer_pb2.RequestVote) -> None:
@@ -238,7 +240,9 @@ def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) 
     frame = Frame(
         heartbeat=heartbeat[0] if heartbeat else None,
         heartbeat_ack=ack[0] if ack else None,
-        messages=sound(lambda item: _decode_message(item, source, target), message.messages),
+        messages=sound(lambda item: _decode_message(item, source, target), message.messages)
+        if message.messages
+        else (),
         notices=sound(_decode_notice, message.notices) if message.notices else (),
     )
     return Decoded(frame, tuple(faults))
@@ -287,7 +291,7 @@ def _decode_heartbeat_ack(wire: peer_pb2.NodeHeartbeatAck) -> NodeHeartbeatAck:
     return NodeHeartbeatAck(
         _number(wire.sequence, "sequence"),
         _number(wire.led_version, "version of a led set"),
-        _decode_terms(wire.disputed),
+        _decode_terms(wire.disputed) if wire.HasField("disputed") else {},
     )
 
 

@@ -212,7 +212,7 @@ def test_a_row_that_may_have_been_lost_comes_back_suspect_and_catches_up(
     node = cluster.nodes[3]
     log.clear()
     # Everything that was synced since the topic was created is gone, and the row of its replica with it.
-    assert node.lose_tail(len(node.store._disk.journal))
+    assert node.lose_tail(node.store.losable)
     node.boot()
     cluster.settle()
     cluster.until(lambda: running_groups(cluster, 3) == [1])

@@ -30,7 +30,7 @@ from tests.replica.test_host import batch
 
 GROUP = GroupId(1)
 LIMIT = DepthLimit(max_records=3)
-NEWS_S = 4
+NEWS_S = 8
 """Of virtual time: within it a leader has asked all coordinators, and looked what may go."""
 
 

@@ -112,6 +112,7 @@ def test_a_client_that_watches_for_gaps_finds_none(cluster: Cluster) -> None:
     for _ in range(2):
         cluster.produce("aborted", transaction)
         transaction = cluster.end(transaction, commit=False)
+    cluster.pass_time(SETTLES_S)  # an end is answered before its mark is in the log
     cluster.produce("last")
     cluster.produce("aborted", transaction)
     cluster.end(transaction, commit=False)

@@ -20,6 +20,7 @@ from raftmq.ids import GroupId, Offset, QueueId, Term
 from raftmq.metadata.image import MetadataImage
 from raftmq.metadata.maps import differences
 from raftmq.metadata.queue_groups import QueueGroupRecord
+from raftmq.pace import next_turn
 from raftmq.partition.machine import PartitionMachine
 from raftmq.partition.queues.commands import Drop, Hold, Overflowed
 from raftmq.partition.queues.group import Now
@@ -86,7 +87,7 @@ class QueueMaintenance:
     async def run(self) -> None:
         """Until cancelled."""
         while True:
-            await asyncio.sleep(INTERVAL_S)
+            await next_turn(INTERVAL_S)
             self._queues.expire()
             self.run_once()
 

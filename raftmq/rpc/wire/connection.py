@@ -18,6 +18,7 @@ from hyperframe import frame as frames
 from hyperframe.exceptions import HyperframeError
 
 from raftmq.frozen import frozen
+from raftmq.pace import until_turn_s
 from raftmq.rpc.wire.headers import HEADERS_BYTES_MAX, Headers, Unpacker
 
 if TYPE_CHECKING:
@@ -180,10 +181,7 @@ class Connection(asyncio.Protocol):
             self.close("the connection has served its time")
 
     def _await_turn(self) -> None:
-        """At whole multiples of the time between pings: then one wake-up serves all connections of a node."""
-        every_s = self._pings.every_s
-        delay_s = every_s - self.loop.time() % every_s
-        self._timer = self.loop.call_later(delay_s + (every_s if delay_s < every_s / 2 else 0), self._take_turn)
+        self._timer = self.loop.call_later(until_turn_s(self._pings.every_s), self._take_turn)
 
     def _take_turn(self) -> None:
         if self._misses >= self._pings.misses:
