@@ -58,6 +58,10 @@ if TYPE_CHECKING:
     from raftmq.replica.manager import ReplicaManager
     from raftmq.replica.partition_leader import PartitionLeader
 
+ROWS_EVERY_MS = 50
+"""Derived state goes along with entries at most so often. It can be replayed from them, and most of its rows would be
+written anew with each: a producer's, and those of messages that are leased and acknowledged a moment later."""
+
 
 class Replica:
     """One replica of one group on this node. See the module docstring."""
@@ -101,7 +105,7 @@ class Replica:
         self._snapshot: IncomingSnapshot | None = None
         self._is_switching = False
         self._wall_ms = 0
-        self._now = Tick(0)
+        self._now = self._rows_due = Tick(0)
 
     # -- inputs ----------------------------------------------------------------------------------------------------
 
@@ -298,7 +302,9 @@ class Replica:
         if sealed:
             self.tail.append(sealed)
             ops.append(PutEntries(self.generation, sealed))
-            self._put_rows(outbox)
+            if self._now >= self._rows_due:
+                self._rows_due = Tick(self._now + ROWS_EVERY_MS)
+                self._put_rows(outbox)
         for message in ready.send_now:
             outbox.send(message.target.node, GroupMessage(self.id, message))
         wrote = bool(sealed) or ready.hard_state is not None or ready.truncate_from is not None
