@@ -13,7 +13,7 @@ from typing import Any
 
 from raftmq.chaos import disks, faults, observer, proxies, readout, shim, topology, workloads
 from raftmq.chaos.arena import TOPIC, Capabilities, RunContext
-from raftmq.chaos.experiment import AmqpClients, Experiment, KafkaClients, Occurrence, schedule
+from raftmq.chaos.experiment import AmqpClients, Experiment, KafkaClients, Occurrence, SqsClients, schedule
 from raftmq.chaos.faults.base import Fault, Layered, Shimmed
 from raftmq.chaos.frames import Frames
 from raftmq.chaos.live import View
@@ -151,9 +151,10 @@ async def _come_up(
     apart, proxied = workloads.process_names(experiment.workloads), not means.why_no_proxies
     kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)
     amqp = any(isinstance(plan, AmqpClients) for plan in experiment.workloads)
+    sqs = any(isinstance(plan, SqsClients) for plan in experiment.workloads)
     for left in range(ATTEMPTS, 0, -1):
         built = topology.build(
-            experiment.cluster, settings.folder, proxied=proxied, workers=apart, kafka=kafka, amqp=amqp
+            experiment.cluster, settings.folder, proxied=proxied, workers=apart, kafka=kafka, amqp=amqp, sqs=sqs
         )
         try:
             return await stack.enter_async_context(_arena(experiment, settings, built, means, view))
@@ -248,6 +249,7 @@ class _Run:
             TOPIC, partitions=experiment.cluster.partitions, retention_bytes=experiment.cluster.retention_bytes,
             amqp_settings=workloads.amqp_settings(experiment.workloads, TOPIC), timeout_ms=TOPIC_TIMEOUT_MS,
         )  # fmt: skip
+        await asyncio.to_thread(workloads.sqs.prepare, arena.topology.sqs_endpoints)
         self.recorder.begin()
         arena.observer.start()
         watching = asyncio.create_task(observer.watch_machine(arena.processes, self.recorder), name="strain")
@@ -255,7 +257,7 @@ class _Run:
         load = Load(
             bootstrap, TOPIC, experiment.cluster.partitions, self.recorder, worker_processes=arena.worker_processes,
             tls=arena.topology.tls, kafka_bootstrap=arena.topology.kafka_addresses,
-            amqp_addresses=arena.topology.amqp_addresses,
+            amqp_addresses=arena.topology.amqp_addresses, sqs_endpoints=arena.topology.sqs_endpoints,
         )  # fmt: skip
         try:
             await self._under_load(load)

@@ -191,6 +191,22 @@ class AmqpClients(Model):
     """How long a program stays with a node, on the average."""
 
 
+class SqsClients(Model):
+    """Programs that were written for Amazon SQS, with the library boto3: senders, and workers that change the
+    visibility of single messages. The load's topic is their queue, and has one partition."""
+
+    workload: Literal["sqs"]
+    fifo: bool = False
+    senders: Annotated[int, Field(ge=0, le=64)] = 2
+    rate: Annotated[int, Field(ge=1, le=100_000)] = 20
+    """Messages a second, of all senders together."""
+    groups: Annotated[int, Field(ge=1)] = 8
+    """Of a FIFO queue's messages."""
+    value_bytes: Annotated[int, Field(ge=0, le=100_000)] = 100
+    workers: Annotated[int, Field(ge=0, le=64)] = 4
+    visibility_s: Annotated[int, Field(ge=2, le=3600)] = 3
+
+
 class Transactions(Model):
     """Programs that send records over all partitions in transactions."""
 
@@ -228,6 +244,7 @@ WorkloadPlan = Annotated[
     | ConsumerGroup
     | KafkaClients
     | AmqpClients
+    | SqsClients
     | Transactions
     | NewestOfEachKey,
     Field(discriminator="workload"),
@@ -296,8 +313,9 @@ class Experiment(Model):
         problems = [f"{key}[{i}]: there is no check '{name}'; there are {', '.join(properties.NAMES)}"
                     for key, names in (("checks", self.checks), ("also", self.also))
                     for i, name in enumerate(names) if name not in properties.NAMES]  # fmt: skip
-        if self.cluster.partitions != 1 and any(isinstance(plan, AmqpClients) for plan in self.workloads):
-            problems.append("cluster.partitions: has to be 1 for the workload amqp, whose queue the topic is")
+        door = next((plan.workload for plan in self.workloads if isinstance(plan, AmqpClients | SqsClients)), "")
+        if door and self.cluster.partitions != 1:
+            problems.append(f"cluster.partitions: has to be 1 for the workload {door}, whose queue the topic is")
         for i, plan in enumerate(self.faults):
             target = getattr(plan, "target", None)
             if isinstance(target, int) and target > self.cluster.nodes:

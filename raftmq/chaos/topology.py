@@ -51,24 +51,29 @@ class Topology:
     def amqp_addresses(self) -> list[tuple[str, int]]:
         return [(HOST, node.amqp_port) for node in self.config.nodes if node.amqp_port]
 
+    @property
+    def sqs_endpoints(self) -> list[str]:
+        return [f"http://{HOST}:{node.sqs_port}" for node in self.config.nodes if node.sqs_port]
+
 
 def build(
     plan: ClusterPlan, directory: Path, *, proxied: bool, workers: Sequence[str] = (), kafka: bool = False,
-    amqp: bool = False,
+    amqp: bool = False, sqs: bool = False,
 ) -> Topology:  # fmt: skip
-    """Nodes 1 to n with free ports, their data in `directory`. `workers`: who gets links of its own. `kafka`, `amqp`:
-    the nodes have a port for Kafka's clients, or for RabbitMQ's, which no proxy stands before."""
+    """Nodes 1 to n with free ports, their data in `directory`. `workers`: who gets links of its own. `kafka`, `amqp`,
+    `sqs`: the nodes have a port for the clients of that protocol, which no proxy stands before."""
     numbers = range(1, plan.nodes + 1)
     links: list[tuple[int | str, int]] = []
     if proxied:
         links = [*permutations(numbers, 2), *product(["clients", *workers], numbers)]
-    ports = free_ports((3 + kafka + amqp) * plan.nodes + len(links))
+    ports = free_ports((3 + kafka + amqp + sqs) * plan.nodes + len(links))
     own = {i: (ports.pop(), ports.pop(), ports.pop()) for i in numbers}
     # Nodes dial each other's peer port, all others the client port.
     routes = {link(source, i): (ports.pop(), own[i][1 if isinstance(source, int) else 0]) for source, i in links}
     nodes = tuple(
         entry(
             i, directory, own[i], kafka_port=ports.pop() if kafka else None, amqp_port=ports.pop() if amqp else None,
+            sqs_port=ports.pop() if sqs else None,
             advertised_client_port=routes[link("clients", i)][0] if proxied else None,
             peer_overrides={j: Address(HOST, routes[link(i, j)][0]) for j in numbers if j != i and proxied},
         )

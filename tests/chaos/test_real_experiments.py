@@ -85,7 +85,7 @@ async def test_without_its_library_a_load_is_not_begun(tmp_path: Path, monkeypat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("protocol", ["kafka", "amqp"])
+@pytest.mark.parametrize("protocol", ["kafka", "amqp", "sqs", "sqs-fifo"])
 async def test_the_leader_dies_under_clients_of_other_brokers(tmp_path: Path, protocol: str) -> None:
     plan = load(find(f"{protocol}-kill-leader"))
     patient = plan.bounds.model_copy(update={"leader_s": 60, "acknowledged_s": 60, "latency_s": 60})

@@ -15,12 +15,13 @@ from raftmq.chaos.experiment import (
     KafkaClients,
     NewestOfEachKey,
     Produce,
+    SqsClients,
     Transactions,
     WorkloadPlan,
     WorkQueue,
     Zombie,
 )
-from raftmq.chaos.workloads import amqp, group, kafka, newest, records, transactions, work_queue
+from raftmq.chaos.workloads import amqp, group, kafka, newest, records, sqs, transactions, work_queue
 from raftmq.chaos.workloads.base import Load
 
 
@@ -50,6 +51,8 @@ def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
             kafka.start(plan, load, number, seed)
         case AmqpClients():
             amqp.start(plan, load, number, seed)
+        case SqsClients():
+            sqs.start(plan, load, number, seed)
         case Transactions():
             for i in range(plan.users):
                 rng = random.Random(f"{seed}/{number}/{i}")
@@ -68,6 +71,8 @@ def why_unavailable(plan: WorkloadPlan, *, tls: bool) -> str:
     """Why this workload cannot run here; empty: it can."""
     if isinstance(plan, AmqpClients):
         return amqp.why_unavailable(tls=tls)
+    if isinstance(plan, SqsClients):
+        return sqs.why_unavailable(tls=tls)
     return kafka.why_unavailable(tls=tls) if isinstance(plan, KafkaClients) else ""
 
 

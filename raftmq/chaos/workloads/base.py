@@ -41,6 +41,8 @@ class Load:
     """Where Kafka's clients reach the nodes; empty: nowhere."""
     amqp_addresses: Sequence[tuple[str, int]] = ()
     """Where RabbitMQ's clients do."""
+    sqs_endpoints: Sequence[str] = ()
+    """Where those of SQS do."""
     tls: Path | None = None
     """The clients' certificate; None: plain text."""
     worker_processes: WorkerProcesses | None = None
