@@ -46,6 +46,8 @@ DEAD = "dead"
 """The exchange that leads there, in some of them."""
 HONEST_HANDS = 32
 """Of a worker, when the run is over: what is left is done in few steps."""
+OWN_AT_LAST = 12
+"""Messages to which a worker still gives leases of their own then: most runs are over before it has had many."""
 TOGETHER_AT_LAST = 8
 """Messages that are acknowledged at once then."""
 
@@ -177,6 +179,7 @@ def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
         own_leases=rng.random() < 0.7,
         key_run_max=key_run_max,
         prefetch=max(plan.prefetch, key_run_max),
+        hands=3,
         runs=rng.random() < (0.6 if key_run_max > 1 else 0.2),
     )
 
@@ -249,6 +252,7 @@ class Worker:
         self._publisher = ResultPublisher(task, plan.results, self._history, now)
         self._worker: QueueWorker | None = None
         """Of the session."""
+        self._own_left = OWN_AT_LAST if plan.own_leases else 0
 
     async def work(self) -> None:
         """Session after session, until cancelled. Once the run is over it does its work honestly."""
@@ -313,16 +317,19 @@ class Worker:
             await asyncio.sleep(self._task.rng.expovariate(1.0) * self._plan.work_ms / 1000)
 
     async def _handle(self, message: QueueMessage) -> None:
-        if self._task.stopping() and self._publisher.wants(message):
+        if self._task.stopping() and self._own_left:
+            self._own_left -= 1
+            await self._decide(message, (("longer", 1), ("shorter", 3)))
+        elif self._task.stopping() and self._publisher.wants(message):
             await self._with_others(message, TOGETHER_AT_LAST)
         elif self._task.stopping():
             await self._say(message, "ack")
         else:
             await self._work()
-            await self._decide(message)
+            await self._decide(message, OWN_WORDS if self._plan.own_leases else WORDS)
 
-    async def _decide(self, message: QueueMessage) -> None:
-        words, weights = zip(*(OWN_WORDS if self._plan.own_leases else WORDS), strict=True)
+    async def _decide(self, message: QueueMessage, choices: Sequence[tuple[str, int]]) -> None:
+        words, weights = zip(*choices, strict=True)
         (word,) = self._task.rng.choices(words, weights)
         match word:
             case "late":
