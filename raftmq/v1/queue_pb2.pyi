@@ -469,9 +469,10 @@ class ReceiveRequest(_message.Message):
     """Answer NOT_LEADER instead of forwarding; needs `partition`."""
     attempt_id: _builtins.str
     """An id of the client's choice for this call, 1 to 256 bytes; needs `partition`. Where the answer was lost, the same call
-    again under it gets what the first one got: the same messages with the same tokens, or nothing if that was given back. If the
-    first one still waits, it is answered with nothing, and this one waits in its place, for as long as its own `max_wait`
-    says: so a long poll is ended without a loss. The partition's leader remembers the last 1,024 ids, each for two minutes or
+    again under it gets what the first one got: the same messages with the same tokens, but for those that were settled since, or
+    have left its lease. If the first one still waits, it is answered with nothing, and this one waits in its place, for
+    as long as its own `max_wait` says: so a long poll is ended without a loss.
+    The partition's leader remembers the last 1,024 ids, each for two minutes or
     until the lease is over; under one that it does not know, the call is a new one. Not for the subscription of a Work stream.
     """
     leave: _builtins.bool

@@ -141,3 +141,13 @@ def test_a_late_acknowledgement_does_not_overtake_an_earlier_message_of_its_key(
     queues.settle_all("Release", again)
     assert not queues.ask("Ack", tokens=tokens).failures
     assert queues.counts().done == 2
+
+
+def test_a_repeated_call_does_not_get_what_is_done_or_anothers_by_now(queues: Queues) -> None:
+    queues.declare()
+    queues.send(0, 1, 2)
+    done, given_up, kept = queues.take(partition=0, attempt_id="first")
+    queues.settle_all("Ack", [done])
+    queues.settle_all("Extend", [given_up], lease=milliseconds(0), alone=True)
+    assert values(queues.take()) == [1]
+    assert [message.token for message in queues.take(partition=0, attempt_id="first")] == [kept.token]

@@ -53,7 +53,7 @@ from raftmq.replica.append import Ack
 from raftmq.replica.partition_leader import AlreadyProcessed
 from raftmq.replica.queues import peek, settling
 from raftmq.replica.queues.lookahead import Lookahead
-from raftmq.replica.queues.pending_receives import NOTHING, PendingReceive
+from raftmq.replica.queues.pending_receives import NOTHING, PendingReceive, still_leased
 from raftmq.replica.queues.requests import (
     Delivery,
     GroupDepth,
@@ -147,6 +147,7 @@ class QueueGroupLeader:
         loop, retries = asyncio.get_running_loop(), self.leader.receive_retries
         arrived = loop.time()
         pending = retries.repeat(self.queue, request.attempt_id) if request.attempt_id else None
+        is_repeated = pending is not None
         if pending is None:
             if self.record.settings.paused:
                 raise self._paused()
@@ -159,6 +160,8 @@ class QueueGroupLeader:
             self.end_wait(pending)
         try:
             granted, secret = await _granted(answer, request.wait_ms + GRANT_TIMEOUT_MS)
+            if is_repeated:
+                granted = still_leased(self.state, granted, secret, self.leader.stamp()[0])
             deliveries = await self._deliver(granted, secret, pending.request.bytes)
         except BaseException as error:
             if pending.answer is answer:  # else a repetition has taken over the call

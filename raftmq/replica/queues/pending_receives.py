@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from raftmq.ids import LeaseId, QueueId
 from raftmq.partition.queues.commands import Granted
+from raftmq.partition.queues.group import QueueGroup
 from raftmq.replica.queues.requests import ReceiveRequest
 
 REMEMBERED_MAX = 1_024
@@ -50,6 +51,14 @@ class PendingReceive:
         granted, _ = self.answer.result()
         ends = self.proposed + self.request.lease_ms / 1000
         return bool(granted.offsets) and asyncio.get_running_loop().time() >= ends
+
+
+def still_leased(state: QueueGroup | None, granted: Granted, secret: bytes, log_tick: int) -> Granted:
+    """`granted`, for a call that is repeated: without the records that have left its lease since. They may be done, or
+    another worker's."""
+    lease = None if state is None else state.leases.named(granted.lease, secret, log_tick)
+    held = set(lease.open_offsets() if lease else ())
+    return replace(granted, offsets=[offset for offset in granted.offsets if offset in held])
 
 
 class ReceiveRetries:
