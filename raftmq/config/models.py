@@ -82,6 +82,7 @@ class NodeEntry(Model):
     http_port: Port
     kafka_port: Port | None = None
     amqp_port: Port | None = None
+    sqs_port: Port | None = None
     data: Annotated[Path, Field(strict=False), PlainSerializer(str)]
     """The data directory, which no other node may use. In the file the path is relative to the file; after loading it
     is absolute."""
@@ -174,6 +175,14 @@ class Tls(Model):
     key: PathText = Path("certs/node-{id}.key")
     client_certificates: bool = True
     allow_plain_text: bool = False
+    access_seed: Annotated[Path, Field(strict=False), AfterValidator(_beside_the_file), PlainSerializer(str)] | None = (
+        None
+    )
+
+    @property
+    def seed_file(self) -> Path:
+        """From which the secrets of access keys follow."""
+        return self.access_seed or self.ca.with_name("access.seed")
 
     def files(self, node_id: int) -> NodeFiles:
         certificate, key = (Path(str(path).replace("{id}", str(node_id))) for path in (self.certificate, self.key))

@@ -114,6 +114,7 @@ class ProduceRequest(_message.Message):
     EXPECTED_OFFSET_FIELD_NUMBER: _builtins.int
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
+    RECORD_IDS_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     """Unset: by each key's hash slot; records without a key go along with the others, or as the server likes."""
@@ -151,6 +152,14 @@ class ProduceRequest(_message.Message):
         need neither; what makes a retry safe is a `message_id`.
         """
 
+    @_builtins.property
+    def record_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """With plain records: an id for each of them, 1 to 256 bytes; at most 1,000. The first record under an id wins, whatever
+        later ones hold: they are left out, also within one call. The others are appended in their order, as one batch.
+        `Receipt.places` tells of each. The partition remembers these ids as it does a `message_id`, and among those. Needs
+        `partition`; not beside `message_id`, `expected_offset` or `transaction`. From cluster version 12 on.
+        """
+
     def __init__(
         self,
         *,
@@ -164,10 +173,11 @@ class ProduceRequest(_message.Message):
         expected_offset: _builtins.int | None = ...,
         message_id: _builtins.str = ...,
         transaction: _types_pb2.Transaction | None = ...,
+        record_ids: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "batch", b"batch", "expected_offset", b"expected_offset", "partition", b"partition", "timeout", b"timeout", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "records", b"records", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset", "_partition", b"_partition", "acks", b"acks", "batch", b"batch", "expected_offset", b"expected_offset", "message_id", b"message_id", "no_forward", b"no_forward", "partition", b"partition", "record_ids", b"record_ids", "records", b"records", "timeout", b"timeout", "topic", b"topic", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__expected_offset: _TypeAlias = _typing.Literal["expected_offset"]  # noqa: Y015
     _WhichOneofArgType__expected_offset: _TypeAlias = _typing.Literal["_expected_offset", b"_expected_offset"]  # noqa: Y015
@@ -1119,6 +1129,7 @@ class TopicInfo(_message.Message):
     INTERNAL_FIELD_NUMBER: _builtins.int
     AMQP_SETTINGS_FIELD_NUMBER: _builtins.int
     UNUSED_FIELD_NUMBER: _builtins.int
+    SQS_SETTINGS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     topic_id: _builtins.int
     replication_factor: _builtins.int
@@ -1139,6 +1150,8 @@ class TopicInfo(_message.Message):
     internal: _builtins.bool
     """raftmq keeps its own state there: it takes no records, and gives none."""
     amqp_settings: _builtins.str
+    """As in CreateTopicRequest."""
+    sqs_settings: _builtins.str
     """As in CreateTopicRequest."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedCompositeFieldContainer[Global___PartitionInfo]: ...
@@ -1189,10 +1202,11 @@ class TopicInfo(_message.Message):
         internal: _builtins.bool = ...,
         amqp_settings: _builtins.str = ...,
         unused: _duration_pb2.Duration | None = ...,
+        sqs_settings: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "delete_retention", b"delete_retention", "depth", b"depth", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "retention", b"retention", "unused", b"unused"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "hash_slots", b"hash_slots", "internal", b"internal", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "topic_id", b"topic_id", "unused", b"unused", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent", "amqp_settings", b"amqp_settings", "cleanup_policy", b"cleanup_policy", "delete_retention", b"delete_retention", "depth", b"depth", "hash_slots", b"hash_slots", "internal", b"internal", "kafka_settings", b"kafka_settings", "max_batch_bytes", b"max_batch_bytes", "max_compaction_lag", b"max_compaction_lag", "message_id_window", b"message_id_window", "message_id_window_count", b"message_id_window_count", "min_compaction_lag", b"min_compaction_lag", "min_dirty_percent", b"min_dirty_percent", "min_in_sync_replicas", b"min_in_sync_replicas", "name", b"name", "partitions", b"partitions", "replication_factor", b"replication_factor", "retention", b"retention", "retention_bytes", b"retention_bytes", "sqs_settings", b"sqs_settings", "topic_id", b"topic_id", "unused", b"unused", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__min_dirty_percent: _TypeAlias = _typing.Literal["min_dirty_percent"]  # noqa: Y015
     _WhichOneofArgType__min_dirty_percent: _TypeAlias = _typing.Literal["_min_dirty_percent", b"_min_dirty_percent"]  # noqa: Y015
@@ -1343,6 +1357,9 @@ class GetServerInfoResponse(_message.Message):
     Purge, `leave`, `key_run_max` and `fill` of ReceiveRequest, `ReceiveResponse.ready`, `ReleaseRequest.undelivered`,
     `ExtendRequest.alone`, the settings of queue groups from `depth_counts_leased` on; ListTemporaryQueues;
     the service Plans; ListConcerns, FindKey and what else the console asks of Monitoring.
+    13: `ProduceRequest.record_ids`, `QueueMessage.first_delivery_time_ms`.
+    `sqs_settings` of topics, `leader_node_id` and `despite_absent_nodes` of CreateTopicRequest.
+    CreateAccessKey, DeleteAccessKey, ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

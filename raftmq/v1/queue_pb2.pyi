@@ -321,7 +321,8 @@ class QueueGroupSettings(_message.Message):
     """
     late_acks: _builtins.bool
     """Ack counts after the lease has ended, too, unless the message is leased again at that moment: it is done then, whether it is
-    ready, delayed or parked; and one that is done already is no failure. Not in transactions, nor with AckAndPublish.
+    ready, delayed or parked; and one that is done already is no failure. Not in transactions, nor with AckAndPublish; with
+    QUEUE_ORDERING_KEY not before the earlier messages of its key.
     """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
@@ -468,9 +469,10 @@ class ReceiveRequest(_message.Message):
     """Answer NOT_LEADER instead of forwarding; needs `partition`."""
     attempt_id: _builtins.str
     """An id of the client's choice for this call, 1 to 256 bytes; needs `partition`. Where the answer was lost, the same call
-    again under it gets what the first one got: the same messages with the same tokens, or nothing if that was given back. If the
-    first one still waits, it is answered with nothing, and this one waits in its place, for as long as its own `max_wait`
-    says: so a long poll is ended without a loss. The partition's leader remembers the last 1,024 ids, each for two minutes or
+    again under it gets what the first one got: the same messages with the same tokens, but for those that were settled since, or
+    have left its lease. If the first one still waits, it is answered with nothing, and this one waits in its place, for
+    as long as its own `max_wait` says: so a long poll is ended without a loss.
+    The partition's leader remembers the last 1,024 ids, each for two minutes or
     until the lease is over; under one that it does not know, the call is a new one. Not for the subscription of a Work stream.
     """
     leave: _builtins.bool
@@ -539,6 +541,7 @@ class QueueMessage(_message.Message):
     ATTEMPT_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
     APPEND_TIME_MS_FIELD_NUMBER: _builtins.int
+    FIRST_DELIVERY_TIME_MS_FIELD_NUMBER: _builtins.int
     partition: _builtins.int
     offset: _builtins.int
     token: _builtins.bytes
@@ -549,6 +552,8 @@ class QueueMessage(_message.Message):
     """How many of those have failed."""
     append_time_ms: _builtins.int
     """When it was appended, in milliseconds since the Unix epoch."""
+    first_delivery_time_ms: _builtins.int
+    """When it was first handed out, by the same clock; a redrive does not change it. 0: before cluster version 12."""
     @_builtins.property
     def record(self) -> _types_pb2.Record: ...
     def __init__(
@@ -561,10 +566,11 @@ class QueueMessage(_message.Message):
         attempt: _builtins.int = ...,
         failures: _builtins.int = ...,
         append_time_ms: _builtins.int = ...,
+        first_delivery_time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_time_ms", b"append_time_ms", "attempt", b"attempt", "failures", b"failures", "offset", b"offset", "partition", b"partition", "record", b"record", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_time_ms", b"append_time_ms", "attempt", b"attempt", "failures", b"failures", "first_delivery_time_ms", b"first_delivery_time_ms", "offset", b"offset", "partition", b"partition", "record", b"record", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,112 @@
+"""SQS's JSON protocol without an SDK: it repeats nothing, checks nothing, and costs little."""
+
+from __future__ import annotations
+
+import io
+import json
+import ssl
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import aiohttp
+
+from raftmq.cli.supervisor import LocalCluster
+
+Json = dict[str, Any]
+
+
+class Refused(Exception):
+    def __init__(self, status: int, said: Json) -> None:
+        super().__init__(status, said)
+        self.status, self.name, self.text = status, said["__type"].partition("#")[2], said["message"]
+
+
+def arn(queue: str) -> str:
+    return f"arn:aws:sqs:us-east-1:000000000000:{queue}"
+
+
+def redrive(target: str, count: int) -> str:
+    return json.dumps({"deadLetterTargetArn": arn(target), "maxReceiveCount": count})
+
+
+def entries(rows: list[Json]) -> list[Json]:
+    return [{"Id": str(number), **row} for number, row in enumerate(rows)]
+
+
+class Speaker:
+    def __init__(self, session: aiohttp.ClientSession) -> None:
+        self.session = session
+
+    async def post(self, operation: str, body: bytes) -> Json:
+        async with self.session.post(
+            "/", data=io.BytesIO(body), headers={"X-Amz-Target": f"AmazonSQS.{operation}"}
+        ) as answer:
+            said: Json = json.loads(await answer.read())
+        if answer.status != 200:
+            raise Refused(answer.status, said)
+        return said
+
+    async def ask(self, operation: str, queue: str = "", **parameters: Any) -> Json:
+        return await self.post(operation, json.dumps({"QueueUrl": queue, **parameters}).encode())
+
+    async def create(self, name: str, **attributes: object) -> str:
+        given = {key: str(value) for key, value in attributes.items()}
+        given |= {"FifoQueue": "true"} if name.endswith(".fifo") else {}
+        await self.ask("CreateQueue", QueueName=name, Attributes=given)
+        return name
+
+    async def attributes(self, queue: str) -> dict[str, str]:
+        return dict((await self.ask("GetQueueAttributes", queue, AttributeNames=["All"]))["Attributes"])
+
+    async def counts(self, queue: str) -> tuple[int, ...]:
+        """Visible, in flight, delayed."""
+        found = await self.attributes(queue)
+        return tuple(int(found[f"ApproximateNumberOfMessages{kind}"]) for kind in ("", "NotVisible", "Delayed"))
+
+    async def send(self, queue: str, *bodies: str, **more: Any) -> list[Json]:
+        sent = []
+        for first in range(0, len(bodies), 10):
+            batch = entries([{"MessageBody": body, **more} for body in bodies[first : first + 10]])
+            said = await self.ask("SendMessageBatch", queue, Entries=batch)
+            assert not said["Failed"]
+            sent += said["Successful"]
+        return sent
+
+    async def receive(self, queue: str, most: int = 10, wait: int = 0, **more: Any) -> list[Json]:
+        asked = {"MessageAttributeNames": ["All"], "AttributeNames": ["All"], **more}
+        said = await self.ask("ReceiveMessage", queue, MaxNumberOfMessages=most, WaitTimeSeconds=wait, **asked)
+        return list(said.get("Messages", ()))
+
+    async def delete(self, queue: str, message: Json) -> None:
+        await self.ask("DeleteMessage", queue, ReceiptHandle=message["ReceiptHandle"])
+
+    async def hide(self, queue: str, message: Json, seconds: int) -> None:
+        handle = message["ReceiptHandle"]
+        await self.ask("ChangeMessageVisibility", queue, ReceiptHandle=handle, VisibilityTimeout=seconds)
+
+    async def task(self, source: str) -> Json:
+        """The newest move task."""
+        return dict((await self.ask("ListMessageMoveTasks", SourceArn=arn(source)))["Results"][0])
+
+
+@asynccontextmanager
+async def speaking(cluster: LocalCluster, node: int = 1, tls: ssl.SSLContext | None = None) -> AsyncIterator[Speaker]:
+    address = f"{'https://localhost' if tls else 'http://127.0.0.1'}:{cluster.config.nodes[node - 1].sqs_port}"
+    async with aiohttp.ClientSession(address, connector=aiohttp.TCPConnector(limit=0, ssl=tls or False)) as session:
+        yield Speaker(session)
+
+
+async def refused(answer: Awaitable[Any]) -> str:
+    """The name of the error."""
+    try:
+        found = await answer
+    except Refused as refusal:
+        return refusal.name
+    raise AssertionError(f"it was not refused: {found}")
+
+
+async def metric(cluster: LocalCluster, node: int, name: str) -> float:
+    async with aiohttp.request("GET", f"http://127.0.0.1:{cluster.config.nodes[node - 1].http_port}/metrics") as page:
+        lines = (await page.text()).splitlines()
+    return next((float(line.split()[-1]) for line in lines if line.startswith(f"raftmq_sqs_{name} ")), 0)
