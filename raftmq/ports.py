@@ -360,6 +360,8 @@ class LedSet:
 
     version: int
     terms: dict[GroupId, Term]
+    since: int = 0
+    """Not 0: `terms` has only the groups that have changed since this version, with term 0 for those that have left."""
 
 
 @frozen
@@ -392,6 +394,8 @@ class NodeHeartbeatAck:
     sequence: int
     led_version: int
     disputed: dict[GroupId, Term]
+    takes_changes: bool = True
+    """False: the node is of a version that knows only whole led sets."""
 
 
 @frozen

@@ -2,8 +2,9 @@
 
 Every interval a node sends each other node one heartbeat. It names the version of the sender's *led set* for that
 receiver: the groups that the sender leads and the receiver holds, with their terms. The list itself travels only
-when it changed or the receiver holds another version. The receiver follows those groups' leaders as long as the
-node is heard; a follower's timer asks for the node's last sign of life only when it fires (``leader_contact``).
+while the receiver holds another version, and then, as a rule, only what has changed (``led_sets``). The receiver
+follows those groups' leaders as long as the node is heard; a follower's timer asks for the node's last sign of life
+only when it fires (``leader_contact``).
 
 The acknowledgement says which version is held now, and *disputes* the groups whose leader the receiver does not follow:
 its own term is higher, or it has no such replica. A leader counts a follower as alive only if that follower's node
@@ -22,8 +23,9 @@ from heapq import heappop, heappush
 from typing import TYPE_CHECKING
 
 from raftmq.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
-from raftmq.ports import Clock, DiskLevel, LedSet, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
+from raftmq.ports import Clock, DiskLevel, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
 from raftmq.raft.config import RaftConfig
+from raftmq.replica.led_sets import LedHere, differences
 from raftmq.replica.patience import Patience
 
 if TYPE_CHECKING:
@@ -62,9 +64,8 @@ class PeerState:
     unacked: int = 0
     """Sequence of a heartbeat that is acknowledged with the next one the other way; 0: there is none."""
     # as the one who leads
-    led: dict[GroupId, Term] = field(default_factory=dict)
-    led_version: int = 1
-    added_in: dict[GroupId, int] = field(default_factory=dict)
+    led: LedHere = field(default_factory=LedHere)
+    takes_changes: bool = False
     acked_version: int = 0
     acked: Tick = NEVER
     disputes: dict[GroupId, Term] = field(default_factory=dict)
@@ -93,6 +94,8 @@ class NodeHeartbeats:
         self._peers: dict[NodeId, PeerState] = {}
         self._dead: dict[NodeId, tuple[BootCount, Tick]] = {}
         """Processes that are known to be gone, and since when."""
+        self._first_version = 1
+        """Of new led sets. A node that is forgotten and then known again must not take a new set for an old one."""
 
     def on_less_contact(self, listener: Callable[[NodeId, Collection[GroupId] | None], None]) -> None:
         """`listener` is called with a node and groups (None: all) before ``leader_contact`` and ``follower_contact``
@@ -110,9 +113,10 @@ class NodeHeartbeats:
         """The other nodes of the cluster."""
         for gone in [node for node in self._peers if node not in nodes]:
             self._shaken(gone, None)
-            del self._peers[gone]
+            self._first_version = max(self._first_version, self._peers.pop(gone).led.version + 1)
         for node in nodes:
-            self._peers.setdefault(node, PeerState())
+            if node not in self._peers:
+                self._peers[node] = PeerState(led=LedHere(self._first_version))
 
     @property
     def nodes(self) -> list[NodeId]:
@@ -129,10 +133,8 @@ class NodeHeartbeats:
         for node, peer in self._peers.items():
             if node not in nodes:
                 self._unlead(peer, group)
-            elif peer.led.get(group) != term:
-                peer.led_version += 1
-                peer.led[group] = term
-                peer.added_in[group] = peer.led_version
+            elif peer.led.terms.get(group) != term:
+                peer.led.put(group, term)
                 peer.disputes.pop(group, None)
 
     def unlead(self, group: GroupId) -> None:
@@ -142,21 +144,19 @@ class NodeHeartbeats:
 
     @staticmethod
     def _unlead(peer: PeerState, group: GroupId) -> None:
-        if group in peer.led:
-            peer.led_version += 1
-            del peer.led[group]
-            peer.added_in.pop(group, None)
+        if group in peer.led.terms:
+            peer.led.remove(group)
             peer.disputes.pop(group, None)
 
     def beat(self, node: NodeId, wall_ms: int = 0) -> NodeHeartbeat:
         """The heartbeat for `node`, to be sent now."""
         peer = self._peers[node]
         peer.sequence += 1
-        known = peer.acked_version == peer.led_version
-        led = None if known else LedSet(peer.led_version, dict(sorted(peer.led.items())))
+        known = peer.acked_version == peer.led.version
+        led = None if known else peer.led.for_holder_of(peer.acked_version if peer.takes_changes else 0)
         return NodeHeartbeat(
             peer.sequence,
-            peer.led_version,
+            peer.led.version,
             led,
             self.disk,
             wall_ms,
@@ -196,15 +196,17 @@ class NodeHeartbeats:
     def on_ack(self, sender: PeerInfo, ack: NodeHeartbeatAck, now: Tick) -> list[tuple[GroupId, Term]]:
         """Take an acknowledgement; returns (group, higher term) of leaderships that are over."""
         peer = self._peers.get(sender.node)
-        if peer is None or ack.led_version > peer.led_version:
+        if peer is None or ack.led_version > peer.led.version:
             return []
-        disputes = {group: term for group, term in ack.disputed.items() if group in peer.led}
+        disputes = {group: term for group, term in ack.disputed.items() if group in peer.led.terms}
         if ack.led_version < peer.acked_version:
             self._shaken(sender.node, None)
         elif disputed := disputes.keys() - peer.disputes.keys():
             self._shaken(sender.node, disputed)
         peer.acked, peer.acked_version, peer.disputes = now, ack.led_version, disputes
-        return [(group, term) for group, term in sorted(peer.disputes.items()) if term > peer.led[group]]
+        peer.takes_changes = ack.takes_changes
+        peer.led.acknowledged(ack.led_version)
+        return [(group, term) for group, term in sorted(peer.disputes.items()) if term > peer.led.terms[group]]
 
     # -- what other nodes lead -------------------------------------------------------------------------------------
 
@@ -265,15 +267,16 @@ class NodeHeartbeats:
         if beat.wall_ms:
             peer.wall_offset = beat.wall_ms - peer.heard
         changed: list[tuple[GroupId, Term]] = []
-        if beat.led is not None:
-            changed = [(g, t) for g, t in sorted(beat.led.terms.items()) if peer.held.get(g) != t]
-            lost = [g for g, t in peer.held.items() if beat.led.terms.get(g) != t]
+        if beat.led is not None and (found := differences(beat.led, peer.held, peer.held_version)) is not None:
+            changed, lost = found
             if lost:
                 self._shaken(sender.node, lost)
-            peer.held, peer.held_version = dict(beat.led.terms), beat.led.version
-            peer.kafka_address = beat.kafka_address
             for group in lost:
+                del peer.held[group]
                 peer.disputed.pop(group, None)
+            peer.held.update(changed)
+            peer.held_version = beat.led.version
+            peer.kafka_address = beat.kafka_address
             for group, _ in changed:
                 self._dispute(peer, group)
         # Otherwise, if it leads other groups than we know of, the answer names the old version and the list follows.
@@ -307,9 +310,9 @@ class NodeHeartbeats:
     def follower_contact(self, group: GroupId, term: Term, member: ReplicaId) -> Tick:
         """When `member` was last known to follow this node's leadership of `group` in `term`."""
         peer = self.peer(member.node)
-        if peer.store != member.store or peer.led.get(group) != term:
+        if peer.store != member.store or peer.led.terms.get(group) != term:
             return NEVER
-        if group in peer.disputes or peer.acked_version < peer.added_in[group]:
+        if group in peer.disputes or peer.acked_version < peer.led.added_in[group]:
             return NEVER
         return peer.acked
 

@@ -117,6 +117,7 @@ def _encode_heartbeat(heartbeat: NodeHeartbeat, to: peer_pb2.NodeHeartbeat) -> N
         assert heartbeat.led.version == heartbeat.led_version, "a led set travels with its own version"
         to.led_set.SetInParent()  # an empty set is not the same as none
         to.kafka_host, to.kafka_port = heartbeat.kafka_address or ("", 0)
+        to.led_since = heartbeat.led.since
         _encode_terms(heartbeat.led.terms, to.led_set)
 
 
@@ -124,6 +125,7 @@ def _encode_heartbeat_ack(ack: NodeHeartbeatAck, to: peer_pb2.NodeHeartbeatAck) 
     to.SetInParent()
     to.sequence = ack.sequence
     to.led_version = ack.led_version
+    to.takes_changes = ack.takes_changes
     _encode_terms(ack.disputed, to.disputed)
 
 
@@ -271,7 +273,8 @@ def node_id(value: int) -> NodeId:
 
 def _decode_heartbeat(wire: peer_pb2.NodeHeartbeat) -> NodeHeartbeat:
     version = _number(wire.led_version, "version of a led set")
-    led = LedSet(version, _decode_terms(wire.led_set)) if wire.HasField("led_set") else None
+    since = _number(wire.led_since, "version of a led set")
+    led = LedSet(version, _decode_terms(wire.led_set), since) if wire.HasField("led_set") else None
     # A level that only later versions know is worse than those known here.
     disk = DiskLevel(min(wire.disk_level, DiskLevel.FULL))
     wall_ms = _number(wire.wall_ms, "wall clock", WALL_MS_MAX)
@@ -288,6 +291,7 @@ def _decode_heartbeat_ack(wire: peer_pb2.NodeHeartbeatAck) -> NodeHeartbeatAck:
         _number(wire.sequence, "sequence"),
         _number(wire.led_version, "version of a led set"),
         _decode_terms(wire.disputed),
+        wire.takes_changes,
     )
 
 

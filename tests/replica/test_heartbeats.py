@@ -1,9 +1,11 @@
 """Liveness between nodes: led sets, versions, disputes; and what time it is."""
 
+from random import Random
+
 import pytest
 
 from raftmq.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
-from raftmq.ports import NodeHeartbeat, PeerInfo
+from raftmq.ports import LedSet, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
 from raftmq.replica.liveness import NEVER, NodeHeartbeats
 
 G, H = GroupId(7), GroupId(8)
@@ -50,7 +52,62 @@ def test_the_list_travels_only_until_it_is_known() -> None:
     leader.beats.lead(H, Term(2), {NodeId(2)})
     third, _ = exchange(leader, follower, 30)
     assert third.led is not None
-    assert third.led.terms == {G: 4, H: 2}
+    assert (third.led.terms, third.led.since) == ({H: 2}, first.led_version), "and then only what has changed"
+    assert follower.beats.peer(leader.info.node).held == {G: 4, H: 2}
+
+
+def test_a_node_of_a_former_version_gets_whole_lists() -> None:
+    leader, follower = pair()
+    first = leader.beats.beat(follower.info.node)
+    leader.beats.on_ack(follower.info, NodeHeartbeatAck(1, first.led_version, {}, takes_changes=False), Tick(10))
+    leader.beats.lead(H, Term(2), {NodeId(2)})
+    second = leader.beats.beat(follower.info.node)
+    assert second.led == LedSet(second.led_version, {G: Term(4), H: Term(2)})
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_who_holds_a_version_holds_just_its_groups_whatever_is_lost_late_or_repeated(seed: int) -> None:
+    rng, (leader, follower) = Random(seed), pair()
+    there, beats, acks = follower.info.node, [], []
+    led, versions, changes = {G: Term(4)}, {0: {}}, 0
+    for step in range(1, 1_000):
+        group, chance = GroupId(rng.randrange(1, 200 if seed % 2 else 9)), rng.random()
+        if chance < 0.2:
+            led[group] = Term(rng.randrange(1, 4))
+            leader.beats.lead(group, led[group], {there})
+        elif chance < 0.35:
+            led.pop(group, None)
+            leader.beats.unlead(group)
+        elif chance < 0.55:
+            beats.append(leader.beats.beat(there))
+            assert versions.setdefault(beats[-1].led_version, dict(led)) == led
+            changes += bool(beats[-1].led and beats[-1].led.since)
+        elif chance < 0.8 and beats:
+            acks.append(follower.beats.on_heartbeat(leader.info, rng.choice(beats[-4:]))[0])
+        elif chance < 0.98 and acks:
+            leader.beats.on_ack(follower.info, rng.choice(acks[-4:]), Tick(step))
+        elif chance < 0.99:
+            follower = Node(2)  # it has forgotten all
+        else:
+            led.clear()
+            leader.beats.set_peers([])
+            leader.beats.set_peers([there])
+        known = follower.beats.peer(leader.info.node)
+        assert known.held == versions[known.held_version]
+    assert changes > 20
+    for now in (2_000, 2_001):
+        exchange(leader, follower, now)
+    assert follower.beats.peer(leader.info.node).held == led
+
+
+def test_changes_do_not_pile_up_for_a_node_that_is_away() -> None:
+    leader, follower = pair()
+    exchange(leader, follower, 10)
+    for group in map(GroupId, range(100, 1_100)):
+        leader.beats.lead(group, Term(1), {NodeId(2)})
+        leader.beats.unlead(group)
+    beat, _ = exchange(leader, follower, 20)
+    assert beat.led == LedSet(beat.led_version, {G: Term(4)})
 
 
 def test_contacts_are_as_fresh_as_the_node_and_only_for_the_term_that_is_led() -> None:

@@ -77,7 +77,7 @@ term_maps = st.dictionaries(groups, terms, max_size=5)
 @st.composite
 def heartbeats(draw: st.DrawFn) -> NodeHeartbeat:
     version = draw(counters)
-    led = LedSet(version, draw(term_maps)) if draw(st.booleans()) else None
+    led = LedSet(version, draw(term_maps), draw(counters)) if draw(st.booleans()) else None
     disk, wall_ms, is_leaving = draw(st.sampled_from(DiskLevel)), draw(st.integers(0, 2**48)), draw(st.booleans())
     kafka = None if led is None else draw(st.none() | st.tuples(st.text(max_size=9), st.integers(1, 65_535)))
     return NodeHeartbeat(draw(counters), version, led, disk, wall_ms, is_leaving, draw(counters), 0, kafka)
@@ -86,7 +86,7 @@ def heartbeats(draw: st.DrawFn) -> NodeHeartbeat:
 frames = st.builds(
     Frame,
     st.none() | heartbeats(),
-    st.none() | st.builds(NodeHeartbeatAck, counters, counters, term_maps),
+    st.none() | st.builds(NodeHeartbeatAck, counters, counters, term_maps, st.booleans()),
     st.lists(st.builds(GroupMessage, groups, messages), max_size=6).map(tuple),
     st.lists(st.builds(LeaderNotice, groups, terms, nodes, st.lists(nodes, max_size=5).map(tuple)), max_size=3).map(
         tuple

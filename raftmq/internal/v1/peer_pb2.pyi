@@ -165,6 +165,7 @@ class NodeHeartbeat(_message.Message):
     LATENESS_MS_FIELD_NUMBER: _builtins.int
     KAFKA_HOST_FIELD_NUMBER: _builtins.int
     KAFKA_PORT_FIELD_NUMBER: _builtins.int
+    LED_SINCE_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     led_version: _builtins.int
     """Version of the sender's led set for this receiver: the groups it leads which the receiver holds."""
@@ -181,6 +182,10 @@ class NodeHeartbeat(_message.Message):
     kafka_host: _builtins.str
     """Where Kafka's clients reach the sender; travels with `led_set`. Port 0: nowhere, or the sender is too old to say."""
     kafka_port: _builtins.int
+    led_since: _builtins.int
+    """Not 0: `led_set` has only what has changed since this version, with term 0 for what is led no more. Sent only to
+    a process that has said `takes_changes`.
+    """
     @_builtins.property
     def led_set(self) -> Global___LedSet:
         """The set itself: only when it changed, or the receiver said that it has another version."""
@@ -198,10 +203,11 @@ class NodeHeartbeat(_message.Message):
         lateness_ms: _builtins.int = ...,
         kafka_host: _builtins.str = ...,
         kafka_port: _builtins.int = ...,
+        led_since: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["led_set", b"led_set"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_level", b"disk_level", "downgrade_window_ms", b"downgrade_window_ms", "is_leaving", b"is_leaving", "kafka_host", b"kafka_host", "kafka_port", b"kafka_port", "lateness_ms", b"lateness_ms", "led_set", b"led_set", "led_version", b"led_version", "sequence", b"sequence", "wall_ms", b"wall_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk_level", b"disk_level", "downgrade_window_ms", b"downgrade_window_ms", "is_leaving", b"is_leaving", "kafka_host", b"kafka_host", "kafka_port", b"kafka_port", "lateness_ms", b"lateness_ms", "led_set", b"led_set", "led_since", b"led_since", "led_version", b"led_version", "sequence", b"sequence", "wall_ms", b"wall_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -240,9 +246,12 @@ class NodeHeartbeatAck(_message.Message):
     SEQUENCE_FIELD_NUMBER: _builtins.int
     LED_VERSION_FIELD_NUMBER: _builtins.int
     DISPUTED_FIELD_NUMBER: _builtins.int
+    TAKES_CHANGES_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
     led_version: _builtins.int
     """Version the sender of this ack now holds; differs: send the list again."""
+    takes_changes: _builtins.bool
+    """The sender of this ack knows `led_since`."""
     @_builtins.property
     def disputed(self) -> Global___LedSet:
         """Groups of the led set that the sender of this ack does not follow in that term, with its own term (0: no such replica)."""
@@ -253,10 +262,11 @@ class NodeHeartbeatAck(_message.Message):
         sequence: _builtins.int = ...,
         led_version: _builtins.int = ...,
         disputed: Global___LedSet | None = ...,
+        takes_changes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disputed", b"disputed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disputed", b"disputed", "led_version", b"led_version", "sequence", b"sequence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["disputed", b"disputed", "led_version", b"led_version", "sequence", b"sequence", "takes_changes", b"takes_changes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
