@@ -24,6 +24,7 @@ _METHODS = ("__init__", "__repr__", "__eq__", "__hash__")
 def frozen(cls: type[T]) -> type[T]:
     """Equal where all fields are, and hashable then."""
     body = dict(cls.__dict__)
+    cls.__doc__ = cls.__doc__ or cls.__name__  # or dataclass would work out a signature, of methods that are not there
     made = dataclass(slots=True, init=False, repr=False, eq=False)(cls)
     missing = [name for name in _METHODS if name not in body]
 

@@ -33,20 +33,18 @@ from raftmq.broker.identity import Identification
 from raftmq.broker.monitoring.activity import Usage
 from raftmq.broker.server import ClientServer
 from raftmq.config import ClusterConfig, NodeConfig
-from raftmq.console.pages import Console
 from raftmq.controller.disk_epochs import HistoryLost, lost_history, regain
 from raftmq.controller.formation import Formation, empty_answer, join, known_formation
 from raftmq.errors import NotReady
 from raftmq.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ReplicaId
 from raftmq.internal.v1 import peer_pb2
-from raftmq.kafka.port import KafkaPort
 from raftmq.metadata import features
 from raftmq.observe.logs import LogSink, logging_to
 from raftmq.observe.observed import NodeParts
-from raftmq.observe.pages import Pages
+from raftmq.observe.port import HttpPort
 from raftmq.ports import Channel, Frame, PeerInfo, SnapshotPart, StorageError, StorageExhausted, StorageRefused
 from raftmq.replica.driver import Driver, SystemClock
-from raftmq.replica.idle_memory import IdleMemory, trim_allocator
+from raftmq.replica.idle_memory import IdleMemory, trim_allocator, use_one_arena
 from raftmq.replica.resources import MemoryWatch, SpaceWatch, Watermark, measure, resident_bytes
 from raftmq.rpc.calls import accepts_connections, identify
 from raftmq.rpc.encryption import CutOff, check_encryption
@@ -66,6 +64,8 @@ from raftmq.version import __version__
 
 if TYPE_CHECKING:
     from raftmq.amqp.port import AmqpPort
+    from raftmq.kafka.port import KafkaPort
+    from raftmq.observe.pages import AddRoutes
 
 _log = structlog.get_logger(__name__)
 
@@ -118,7 +118,7 @@ class Node:
                 knows_by_certificate=cluster.knows_by_certificate,
             )
         security = observed.security = self._security
-        pages = Pages(observed, Console(observed).add_routes if config.serves_console else None, self._plain_text)
+        pages = HttpPort(observed, self._console if config.serves_console else None, self._plain_text)
         await pages.start()
         closers.push_async_callback(pages.close)
         if isinstance(security, NodeTls):
@@ -181,6 +181,8 @@ class Node:
         await server.start()
         closers.push_async_callback(server.stop, CLIENT_GRACE_S)
         if port is not None:
+            from raftmq.kafka.port import KafkaPort  # a node without the port does not pay for its code
+
             kafka = KafkaPort(
                 config, port, assembly.kafka_address, for_kafka, assembly.calls, assembly.view, assembly.coordinator,
                 self._counts, security, self._plain_text,
@@ -212,11 +214,16 @@ class Node:
         await port.start()
         self._closers.push_async_callback(port.close, CLIENT_GRACE_S)
 
-    async def _renew_listeners(self, pages: Pages) -> None:
+    async def _renew_listeners(self, pages: HttpPort) -> None:
         """Take new certificates into use where gRPC does not do so by itself."""
         await pages.renew()
         for port in self._ports:
             await port.renew()
+
+    def _console(self) -> AddRoutes:
+        from raftmq.console.pages import Console
+
+        return Console(self._observed).add_routes
 
     def _waiting(self, reason: str) -> None:
         self._observed.waiting = reason
@@ -274,7 +281,7 @@ class Node:
         self._closers.callback(memory.stop)
         memory.start()
         tails = assembly.replicas.maintenance.tails
-        idle = IdleMemory(lambda: store.unflushed_bytes, store.flush, lambda: tails.total, tails.shrink, driver.fail)
+        idle = IdleMemory(lambda: store.memory_bytes, store.give_back, lambda: tails.total, tails.shrink, driver.fail)
         self._closers.push_async_callback(idle.stop)
         idle.start()
         return assembly
@@ -475,6 +482,7 @@ def run(cluster: ClusterConfig, node_id: NodeId) -> int:
         return EXIT_REFUSED
     config = cluster.node(node_id)
     os.umask(0o077)
+    use_one_arena()
     descriptors.raise_limit()
     with logging_to(sys.stderr.fileno(), node_id) as sink:
         _log.info("starting", version=__version__, pid=os.getpid(), data=str(config.data_directory))

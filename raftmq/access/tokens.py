@@ -11,8 +11,6 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-import urllib.error
-import urllib.request
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -199,18 +197,20 @@ def read_keys(source: str | Path) -> tuple[_Key, ...]:
     return tuple(found[:KEYS_MAX])
 
 
-class _NoRedirect(urllib.request.HTTPRedirectHandler):
-    """An address that sends on to another is refused: the configuration names who is trusted."""
-
-    def redirect_request(self, *_: Any, **__: Any) -> None:
-        return None
-
-
 def _fetch(address: str) -> bytes:
+    import urllib.error
+    import urllib.request
+
+    class NoRedirect(urllib.request.HTTPRedirectHandler):
+        """An address that sends on to another is refused: the configuration names who is trusted."""
+
+        def redirect_request(self, *_: Any, **__: Any) -> None:
+            return None
+
     if not address.startswith("https://"):
         raise ValueError("keys are fetched from https addresses only: anyone on the way could replace them")
     try:
-        with urllib.request.build_opener(_NoRedirect).open(address, timeout=FETCH_TIMEOUT_S) as answer:
+        with urllib.request.build_opener(NoRedirect).open(address, timeout=FETCH_TIMEOUT_S) as answer:
             data: bytes = answer.read(KEYS_BYTES_MAX + 1)
             return data
     except urllib.error.HTTPError as error:

@@ -94,6 +94,19 @@ def _asked_for(first: str) -> typer.Typer:
     return overview
 
 
+def _serve_if_plainly_asked() -> None:
+    """Does not return where the command line is that of a node, as units and supervisors write it."""
+    if sys.argv[1:2] == ["serve"] and COMPLETING not in os.environ:
+        from raftmq.cli import serving
+
+        if wanted := serving.plainly(sys.argv[2:]):
+            gc.disable()
+            serving.load_node()
+            gc.freeze()
+            gc.enable()
+            sys.exit(serving.run(*wanted))
+
+
 def _open_what_is_closed() -> None:
     """Open /dev/null in place of each standard stream that is closed (``2>&-``). The next file that is opened would get
     its number, and the event loop would end the process for that."""
@@ -114,6 +127,7 @@ def main() -> None:
         _open_what_is_closed()
         # Imports make no garbage, and the collector would look at all that they have made, again and again.
         gc.set_threshold(100_000, 20, 20)
+        _serve_if_plainly_asked()
         command = _asked_for(sys.argv[1] if len(sys.argv) > 1 else "")
         gc.freeze()
         command(prog_name="raftmq")

@@ -25,6 +25,7 @@ import raftmq.config
 from raftmq.cli import exits, output
 from raftmq.cli.exits import CommandError, ExitCode, explain_unknown_name
 from raftmq.config import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, Address, ConfigError
+from raftmq.config.source import DEFAULT_CONFIG as DEFAULT_CONFIG
 from raftmq.errors import DeadlineExceeded, QueueFull, RaftmqError, Unavailable
 from raftmq.tls.diagnosis import speaks_tls
 
@@ -32,7 +33,6 @@ if TYPE_CHECKING:
     from raftmq.client import Client
     from raftmq.config import ClusterConfig
 
-DEFAULT_CONFIG = Path("cluster.yml")
 CLIENT_ID_VARIABLE = "RAFTMQ_CLIENT_ID"
 """Names the client id of a command: its requests count towards the quota of that client."""
 TLS_VARIABLE = "RAFTMQ_TLS"

@@ -48,6 +48,8 @@ FOR_A_PERSON = ("'raftmq cluster repair-node", "this node was removed")
 """Parts of the reasons that a node gives while it waits for an operator: to wait longer does not help."""
 HELP_ASKED_SECONDS = 3.0
 """How long to wait for such a node: the operator may have helped already, and the node may not know that yet."""
+WHY_AFTER_SECONDS = 3.0
+"""Only a node that has not answered for so long is asked why. It loads its HTTP pages for that, and keeps them."""
 
 _POLL_SECONDS = 0.1
 _CALL_SECONDS = 1.0
@@ -256,11 +258,13 @@ class LocalCluster:
         loop = asyncio.get_running_loop()
         began = help_asked = loop.time()
         while amiss := await self._amiss(nodes, settled):
-            for node in nodes:
-                if self.pid(node) is None:
-                    raise SupervisorError(self._obituary(node))
-            node, reason = amiss
+            node, reason, is_silent = amiss
             now = loop.time()
+            if is_silent and now >= began + min(WHY_AFTER_SECONDS, timeout):
+                reason = await self._why_it_waits(node) or reason
+            for awaited in nodes:
+                if self.pid(awaited) is None:
+                    raise SupervisorError(self._obituary(awaited))
             help_asked = help_asked if any(words in reason for words in FOR_A_PERSON) else now
             if now > began + timeout or now > help_asked + HELP_ASKED_SECONDS:
                 raise SupervisorError(
@@ -268,16 +272,16 @@ class LocalCluster:
                 )
             await asyncio.sleep(_POLL_SECONDS)
 
-    async def _amiss(self, nodes: Sequence[NodeId], settled: _Settled) -> tuple[NodeId, str] | None:
-        """Return a node that is not ready, and why; None: all are. One that does not answer comes before the others,
-        which may be waiting for it."""
+    async def _amiss(self, nodes: Sequence[NodeId], settled: _Settled) -> tuple[NodeId, str, bool] | None:
+        """Return a node that is not ready, why, and whether it gives no answer; None: all are ready. One that does not
+        answer comes before the others, which may be waiting for it."""
         waiting = None
         for node in nodes:
             answer = await self._ask(node)
             if isinstance(answer, str):
-                return node, await self._why_it_waits(node) or answer
+                return node, answer, True
             if waiting is None and (reason := settled(answer)):
-                waiting = node, reason
+                waiting = node, reason, False
         return waiting
 
     async def _ask(self, node: NodeId) -> _View | str:

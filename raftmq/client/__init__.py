@@ -13,7 +13,9 @@ Each module documents the guarantees of its part; README.md in this directory ha
 depends on the protocol, the record format and the errors, and on no code of the broker.
 """
 
-from raftmq.client import blocking
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from raftmq.client.access_rules import AccessRule, AccessRules
 from raftmq.client.admin import NewTopic
 from raftmq.client.client import Client, connect
@@ -63,6 +65,16 @@ from raftmq.client.types import (
     TopicDescription,
 )
 from raftmq.tls import Tls
+
+if TYPE_CHECKING:
+    from raftmq.client import blocking
+else:
+
+    def __getattr__(name: str) -> object:
+        if name == "blocking":  # programs with an event loop, and commands, need none of it
+            return import_module(f"{__name__}.blocking")
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 __all__ = [
     "CORRELATION_ID",

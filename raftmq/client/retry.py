@@ -6,12 +6,13 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from random import Random
-from typing import TypeVar
-
-from tenacity import AsyncRetrying, RetryCallState, retry_if_exception
+from typing import TYPE_CHECKING, TypeVar
 
 from raftmq.client.functions import call
 from raftmq.errors import DeadlineExceeded, Outcome, QuotaExceeded, RaftmqError
+
+if TYPE_CHECKING:
+    from tenacity import AsyncRetrying, RetryCallState
 
 Result = TypeVar("Result")
 RetryCheck = Callable[[RaftmqError], bool]
@@ -34,6 +35,8 @@ class RetryPolicy:
     def retrying(self, judge: RetryCheck, *, timeout_ms: int, began: float | None = None) -> AsyncRetrying:
         """Retries until an attempt succeeds, `judge` refuses an error, or the next attempt would begin later than
         `timeout_ms`; then the last error is raised at once. `began`: when the first attempt was made, if before."""
+        from tenacity import AsyncRetrying, retry_if_exception  # most commands end without a second attempt
+
         loop = asyncio.get_running_loop()
         now = loop.time()
         deadline, first = now + timeout_ms / 1000, now if began is None else began

@@ -70,7 +70,7 @@ Name = Annotated[str, AfterValidator(_check_name)]
 
 
 class Model(BaseModel):
-    model_config = ConfigDict(frozen=True, extra="forbid", strict=True)
+    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, defer_build=True)
 
 
 class NodeEntry(Model):

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 
+DEFAULT_CONFIG = Path("cluster.yml")
 CONFIG_VARIABLE = "RAFTMQ_CONFIG"
 BOOTSTRAP_VARIABLE = "RAFTMQ_BOOTSTRAP"
 

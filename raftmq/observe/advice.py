@@ -187,6 +187,10 @@ ADVICE = {
     "a call failed with a bug": "the caller was told an internal error. Please report it with this line",
     "a kafka request failed with a bug": "the client's connection was closed. Please report it with this line",
     "a page failed with a bug": "a metric or a health check could not be answered. Please report it with this line",
+    "a port cannot be served": (
+        "its code is loaded for its first visitor, and that failed. If raftmq was upgraded or removed since this node "
+        "started, restart the node; else please report it with this line"
+    ),
     "cluster upkeep failed": "a bug in raftmq: it is tried again. Please report it with this line",
     "driving operations failed": "a bug in raftmq: it is tried again. Please report it with this line",
     "log lines were dropped: nobody took them": "whatever reads this log stood still",

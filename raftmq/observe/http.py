@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import ssl
 from collections.abc import Callable
 from typing import TypeAlias
@@ -13,6 +14,7 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from raftmq.errors import MessageTooLarge
+from raftmq.observe.port import CONNECTIONS_MAX
 from raftmq.rpc.stream_listener import PortListener
 
 _log = structlog.get_logger(__name__)
@@ -27,8 +29,6 @@ REQUEST_TIMEOUT_S = 5.0
 """For all of the head."""
 RESPONSE_TIMEOUT_S = 60.0
 IDLE_S = 75.0
-CONNECTIONS_MAX = 128
-"""Open at the same time. Of more, the connection that has been silent for longest ends."""
 REQUESTS_MAX = 64
 """Answered at the same time."""
 
@@ -76,6 +76,11 @@ class HttpServer:
         """Listen, and return the port. Raises OSError if the address is taken, or is no address of this machine."""
         await self._runner.setup()
         return await self._listener.start(host, port)
+
+    async def take(self, sockets: list[socket.socket]) -> None:
+        """Instead of `start`: serve the connections of sockets that listen already. Raises OSError."""
+        await self._runner.setup()
+        await self._listener.take(sockets)
 
     async def renew(self) -> None:
         """Use a new TLS context for new connections. They are accepted all the while, and open connections stay."""

@@ -6,7 +6,7 @@ lines are dropped and counted; once the sink takes lines again, a log line says 
 
 All that Python code of this process prints goes through the queue: structlog, the standard library's logging, and
 ``sys.stderr`` itself, each line as key=value pairs. Only native code writes to the descriptor directly: its last output
-before a crash must not be lost. gRPC's native code writes much there without need, and is silenced (``quiet_grpc``).
+before a crash must not be lost. gRPC's native code writes much there without need, and is silenced (``cli.serving``).
 
 A line that names a Raft group also names its topic and partition, and a line about a failure says what the failure
 means (``advice``).
@@ -131,12 +131,6 @@ class LogSink:
 
 def _now() -> str:
     return datetime.now(UTC).isoformat().replace("+00:00", "Z")
-
-
-def quiet_grpc() -> None:
-    """Keep gRPC's native code from writing to stderr, unless the environment sets GRPC_VERBOSITY: the errors that
-    matter are raised by the calls that fail. Must be called before gRPC is imported."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
 
 class _Stderr(io.TextIOBase):

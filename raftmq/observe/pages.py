@@ -20,12 +20,11 @@ from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.observe import health, metrics
 from raftmq.observe.collecting import collect
 from raftmq.observe.health import HealthReport
-from raftmq.observe.http import BODY_BYTES_MAX, CONNECTIONS_MAX, HttpServer
+from raftmq.observe.http import BODY_BYTES_MAX, HttpServer
 from raftmq.observe.metrics import Readings
 from raftmq.observe.observed import NodeParts
 from raftmq.observe.visitors import by_connection, caller_of, shows_own_certificate
-from raftmq.rpc.door import Door
-from raftmq.rpc.shared_port import PlainTextClients
+from raftmq.rpc.door import MakeContext
 
 NO_STORE = {"Cache-Control": "no-store"}
 ASK_TO_SIGN_IN = 'Basic realm="raftmq", charset="UTF-8"'
@@ -33,16 +32,8 @@ AddRoutes = Callable[[web.UrlDispatcher], None]
 
 
 class Pages:
-    """Listens on the node's http port from before its disk is open until after it is closed."""
-
-    def __init__(
-        self,
-        observed: NodeParts,
-        further: AddRoutes | None = None,
-        plain_text: PlainTextClients | None = None,
-    ) -> None:
-        """Strangers get no more than load balancers need. `further`: adds the routes of other pages. `plain_text`: see
-        `Door`."""
+    def __init__(self, observed: NodeParts, further: AddRoutes | None = None) -> None:
+        """`further`: adds the routes of other pages."""
         self._observed = observed
         self._own = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._own)
@@ -50,13 +41,9 @@ class Pages:
         # One thread: scrapes that come faster than they are answered wait for each other, and not for the node's work.
         self._renderer = ThreadPoolExecutor(1, thread_name_prefix="raftmq-metrics")
         self._further = further
-        self._door = Door(
-            lambda tls: HttpServer(self._application(), tls),
-            observed.security,
-            2 * CONNECTIONS_MAX,
-            plain_text,
-            for_strangers=True,
-        )
+
+    def server(self, tls: MakeContext | None) -> HttpServer:
+        return HttpServer(self._application(), tls)
 
     def _application(self) -> web.Application:
         application = web.Application(client_max_size=BODY_BYTES_MAX)
@@ -68,18 +55,7 @@ class Pages:
             self._further(routes)
         return application
 
-    async def start(self) -> int:
-        """Listen, and return the port. Raises OSError."""
-        address = self._observed.config.http_bind
-        return await self._door.open(address.host, address.port)
-
-    async def renew(self) -> None:
-        await self._door.renew()
-
-    async def close(self) -> None:
-        self._door.shut()
-        for server in self._door.servers:
-            await server.close()
+    def close(self) -> None:
         self._renderer.shutdown(wait=False, cancel_futures=True)
 
     def _admitted(

@@ -17,7 +17,6 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
-import cramjam
 import lz4.frame
 import zstandard
 
@@ -244,9 +243,14 @@ def _unsnappy(data: bytes) -> bytes:
 
 
 def _unsnappy_block(block: bytes, limit: int) -> bytes:
-    if cramjam.snappy.decompress_raw_len(block) > limit:
-        raise CorruptBatch(f"the records inflate to more than {RAW_SIZE_MAX} bytes")
-    return bytes(cramjam.snappy.decompress_raw(block))
+    import cramjam  # 1.5 MB, for a codec that only some of Kafka's clients use
+
+    try:
+        if cramjam.snappy.decompress_raw_len(block) > limit:
+            raise CorruptBatch(f"the records inflate to more than {RAW_SIZE_MAX} bytes")
+        return bytes(cramjam.snappy.decompress_raw(block))
+    except cramjam.DecompressionError as error:
+        raise RuntimeError(error) from None  # as lz4 says it
 
 
 def _unzstd(data: bytes) -> bytes:
@@ -267,7 +271,7 @@ _INFLATE: tuple[Callable[[bytes], bytes], ...] = (
 def _inflate(codec: int, data: bytes) -> bytes:
     try:
         raw = _INFLATE[codec](data)
-    except (zlib.error, cramjam.DecompressionError, zstandard.ZstdError, RuntimeError, EOFError, MemoryError):
+    except (zlib.error, zstandard.ZstdError, RuntimeError, EOFError, MemoryError):
         raise CorruptBatch("the compressed records of a Kafka batch cannot be inflated") from None
     if len(raw) > RAW_SIZE_MAX:
         raise CorruptBatch(f"the records inflate to more than {RAW_SIZE_MAX} bytes")

@@ -1,17 +1,19 @@
 """Gives memory back when a load is over. What a node holds for speed it holds for as long as nothing asks for more:
 
     tables of RocksDB that are not full, up to 64 MB for each family   ──written to files
-    the newest entries, for followers and consumers                    ──all but a few MB can be read from disk
+    blocks that RocksDB has read, up to 32 MB for each family          ──can be read again
+    the newest entries, for followers and consumers                    ──all but half a MB can be read from disk
     what was freed, and stayed with the allocator                      ──given to the system
 
-It happens once after each load, when hardly anything was written for ``QUIET_LOOKS`` looks. A node that takes few
-records all the time keeps them in memory until they are worth a file.
+It happens once after each load, when RocksDB's memory has hardly changed for ``QUIET_LOOKS`` looks. A node that takes
+few records all the time keeps them in memory until they are worth a file.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
+import os
 from collections.abc import Callable
 
 import structlog
@@ -21,13 +23,25 @@ from raftmq.ports import StorageError, StorageExhausted
 LOOK_EVERY_S = 5.0
 QUIET_LOOKS = 3
 QUIET_BYTES = 1024 * 1024
-"""So little is written between two looks while a node is at rest."""
+"""So little is written, or read anew, between two looks while a node is at rest."""
 WORTH_BYTES = 8 * 1024 * 1024
 """Less than this stays in memory."""
-KEPT_BYTES = 4 * 1024 * 1024
+KEPT_BYTES = 512 * 1024
 """Of the newest entries."""
 
+_M_ARENA_MAX = -8  # of malloc.h
+
 _log = structlog.get_logger(__name__)
+
+
+def use_one_arena() -> None:
+    """Have all threads allocate from one heap (glibc), unless the environment says otherwise. To be called before there
+    are threads. Else each gets a heap of its own, whose free end `trim_allocator` cannot give back: 2 MB each after a
+    load. They seldom wait for each other: most of what they allocate, they allocate with the interpreter's lock."""
+    library = ctypes.CDLL(None)
+    is_said = "MALLOC_ARENA_MAX" in os.environ or "arena_max" in os.environ.get("GLIBC_TUNABLES", "")
+    if hasattr(library, "gnu_get_libc_version") and not is_said:
+        library.mallopt(_M_ARENA_MAX, 1)
 
 
 def trim_allocator() -> None:
@@ -38,7 +52,7 @@ def trim_allocator() -> None:
 
 
 class IdleMemory:
-    """`unwritten`: bytes in RocksDB's tables in memory. `flush` writes them, on a thread of its own. `cached`: bytes of
+    """`unwritten`: bytes of RocksDB's tables and caches. `flush` frees them, on a thread of its own. `cached`: bytes of
     entries in memory; `evict` brings them down to what it is given. `failed` is called if the disk is broken."""
 
     def __init__(

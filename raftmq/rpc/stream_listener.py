@@ -6,7 +6,8 @@ import asyncio
 import os
 import socket
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import ExitStack
 from typing import Any
 
 from raftmq.config import is_wildcard
@@ -37,6 +38,11 @@ class PortListener:
         taken: int = self._servers[0].sockets[0].getsockname()[1]
         return taken
 
+    async def take(self, sockets: Iterable[socket.socket]) -> None:
+        """Accept the connections of sockets that listen already, by copies of them. Raises OSError."""
+        for listener in sockets:
+            self._servers.append(await self._listen(sock=_copy(listener)))
+
     async def _listen(self, **where: Any) -> asyncio.Server:
         if self._tls is not None:
             where |= {"ssl": self._tls(), "ssl_handshake_timeout": self._handshake_timeout_s}
@@ -47,7 +53,7 @@ class PortListener:
         if self._tls is None:
             return
         before = self._servers
-        sockets = [socket.socket(fileno=os.dup(listener.fileno())) for server in before for listener in server.sockets]
+        sockets = [_copy(listener) for server in before for listener in server.sockets]
         self._servers = [await self._listen(sock=listener) for listener in sockets]
         for server in before:
             server.close()
@@ -74,6 +80,27 @@ class StreamListener(PortListener):
             return asyncio.StreamReaderProtocol(asyncio.StreamReader(limit=limit), connected)
 
         super().__init__(accept, tls, handshake_timeout_s)
+
+
+async def listening_sockets(host: str, port: int) -> list[socket.socket]:
+    """Listen where a `PortListener` would, and accept nothing. Raises OSError as its ``start`` does."""
+    where: dict[str, Any] = {"sock": listen_everywhere(port)} if is_wildcard(host) else {"host": host, "port": port}
+    server = await asyncio.get_running_loop().create_server(asyncio.Protocol, start_serving=False, **where)
+    try:
+        with ExitStack() as on_failure:
+            sockets = [on_failure.enter_context(_copy(bound)) for bound in server.sockets]
+            for listener in sockets:
+                listener.setblocking(False)
+                listener.listen()
+            on_failure.pop_all()
+    finally:
+        server.close()
+    return sockets
+
+
+def _copy(listener: Any) -> socket.socket:
+    """Of a socket, or of what an event loop shows of one."""
+    return socket.socket(fileno=os.dup(listener.fileno()))
 
 
 def listen_everywhere(port: int) -> socket.socket:

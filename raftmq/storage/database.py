@@ -26,7 +26,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from weakref import WeakSet
 
-from rocksdict import AccessType, ColumnFamily, Rdict, RdictIter, ReadOptions, WriteBatch
+from rocksdict import AccessType, Cache, ColumnFamily, Rdict, RdictIter, ReadOptions, WriteBatch
 
 from raftmq.ports import StorageError, StorageExhausted, StorageStalled
 from raftmq.storage.keys import Family
@@ -169,12 +169,14 @@ class Database:
     ) -> None:
         """`whole`: refuse a write-ahead log that does not end with a whole record, as one does after a crash. Raises
         StorageError where RocksDB refuses, and OSError where there is no way to look with `read_only`."""
+        self._cache_bytes = tuning.block_cache
+        self._caches = {family: Cache(self._cache_bytes) for family in Family}
         self._links = linked(path) if read_only else None
         try:
             access = AccessType.read_only(False) if read_only else AccessType.read_write()
             options = database_options(tuning, create=create, whole=whole)
             place = str(path) if self._links is None else self._links.name
-            self._rocks = Rdict(place, options, family_options(tuning), access)
+            self._rocks = Rdict(place, options, family_options(tuning, self._caches), access)
             self._tables = {family: self._rocks.get_column_family(family.value) for family in Family}
             self._handles = {family: self._rocks.get_column_family_handle(family.value) for family in Family}
         except Exception as error:
@@ -290,6 +292,17 @@ class Database:
         """What flushes of all families would write, at most."""
         self.check()
         return sum(table.property_int_value("rocksdb.cur-size-all-mem-tables") or 0 for table in self._tables.values())
+
+    @property
+    def cached_bytes(self) -> int:
+        """What was read from files, and is kept for the next reader."""
+        return sum(cache.get_usage() for cache in self._caches.values())
+
+    def empty_caches(self) -> None:
+        """Forget all that no reader holds at the moment."""
+        for cache in self._caches.values():
+            cache.set_capacity(0)
+            cache.set_capacity(self._cache_bytes)
 
     def _delayed_rate(self) -> int:
         """Bytes a second that RocksDB lets through; 0 while it holds nothing back."""

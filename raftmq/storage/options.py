@@ -2,9 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
 
-from rocksdict import BottommostLevelCompaction, CompactOptions, DBRecoveryMode, Options, WriteOptions
+from rocksdict import (
+    BlockBasedOptions,
+    BottommostLevelCompaction,
+    Cache,
+    CompactOptions,
+    DBRecoveryMode,
+    Options,
+    WriteOptions,
+)
 
 from raftmq.frozen import frozen
 from raftmq.storage import descriptors
@@ -25,6 +34,8 @@ class Tuning:
     data_memtables: int = 4
     """So that a slow flush does not stall writes."""
     small_memtable: int = 16 * MIB
+    block_cache: int = 32 * MIB
+    """Of each family, for what was read from its files: RocksDB's own default."""
     wal_total: int = 256 * MIB
     """Memtables of small families never fill and would pin every write-ahead log: a restart after a crash
     would then replay gigabytes."""
@@ -62,13 +73,15 @@ def database_options(tuning: Tuning, *, create: bool, whole: bool = False) -> Op
     return options
 
 
-def family_options(tuning: Tuning) -> dict[str, Options]:
+def family_options(tuning: Tuning, caches: Mapping[Family, Cache]) -> dict[str, Options]:
     """Options of each column family. All of them must be named at every open."""
-    return {family.value: _family(family, tuning) for family in Family}
+    return {family.value: _family(family, tuning, caches[family]) for family in Family}
 
 
-def _family(family: Family, tuning: Tuning) -> Options:
-    options = Options(raw_mode=True)
+def _family(family: Family, tuning: Tuning, cache: Cache) -> Options:
+    options, table = Options(raw_mode=True), BlockBasedOptions()
+    table.set_block_cache(cache)
+    options.set_block_based_table_factory(table)
     if family not in (Family.LOG, Family.PAYLOAD):
         options.set_write_buffer_size(tuning.small_memtable)
         return options

@@ -22,6 +22,8 @@ from raftmq.storage.shortage import ROOM_BYTES, capacity, free_bytes, is_shortag
 
 SETTLE_EVERY_S = 0.05
 """How far the marker on disk may lag behind the log while there is work; without work ``settle`` is called for it."""
+_WORTH_FILES_BYTES = 2 * 1024 * 1024
+"""Tables that are all but empty count for one MB."""
 
 
 class RocksStore(StoredLogs):
@@ -126,6 +128,17 @@ class RocksStore(StoredLogs):
     def unflushed_bytes(self) -> int:
         """What is in memory until it is written to files. Raises StorageError."""
         return self._database.unflushed_bytes
+
+    @property
+    def memory_bytes(self) -> int:
+        """What `give_back` would free. Raises StorageError."""
+        return self._database.unflushed_bytes + self._database.cached_bytes
+
+    def give_back(self) -> None:
+        """Forget what was read, and `flush` unless that would make files of next to nothing. Raises as it does."""
+        self._database.empty_caches()
+        if self._database.unflushed_bytes > _WORTH_FILES_BYTES:
+            self.flush()
 
     def flush(self) -> None:
         """Write to files what is in memory for them. Takes up to seconds, on a thread of its own, beside reads and

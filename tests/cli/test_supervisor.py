@@ -231,6 +231,7 @@ async def test_a_node_that_waits_for_a_person_is_not_waited_for(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(supervisor, "HELP_ASKED_SECONDS", 0)
+    monkeypatch.setattr(supervisor, "WHY_AFTER_SECONDS", 0)
     cluster.config_file.with_name("n3.shut").touch()
     await cluster.start_all()
     with pytest.raises(SupervisorError, match=r"node 3 is not ready after \d+ s: run 'raftmq cluster repair-node 3';"):
@@ -251,6 +252,7 @@ async def test_a_node_whose_http_port_is_silent_is_given_up_with_its_connection(
     cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(supervisor, "_CALL_SECONDS", 0.2)
+    monkeypatch.setattr(supervisor, "WHY_AFTER_SECONDS", 0)
     address = cluster.config.node(N1).http_bind
     with socket.create_server((address.host, address.port)) as silent:
         with pytest.raises(SupervisorError, match="node 1"):

@@ -12,7 +12,7 @@ from raftmq.config import parse
 from raftmq.config.certificates import Folder, make
 from raftmq.observe.http import BODY_BYTES_MAX
 from raftmq.observe.observed import NodeParts
-from raftmq.observe.pages import Pages
+from raftmq.observe.port import HttpPort
 from raftmq.rpc.interceptor import CallCounts
 from raftmq.rpc.shared_port import PlainTextClients
 from raftmq.testkit.launcher import free_ports
@@ -35,7 +35,7 @@ async def test_health_checks_work_with_and_without_tls(tmp_path: Path) -> None:
     make(Folder(cluster, cluster.tls))
     security = NodeTls(config.tls_files, 1, "c", accepts_both=True)
     clients = PlainTextClients()
-    pages = Pages(NodeParts(config, CallCounts(), security=security), plain_text=clients)
+    pages = HttpPort(NodeParts(config, CallCounts(), security=security), plain_text=clients)
     port = await pages.start()
     context = ssl.create_default_context(cafile=cluster.tls.ca)
     try:
@@ -55,7 +55,7 @@ async def test_a_body_has_as_much_as_a_large_record_needs_and_no_more(tmp_path: 
         return web.Response(text=str(len(await request.read())))
 
     config = parse(PLAIN.format(*free_ports(3)), base=tmp_path).node(1)
-    pages = Pages(NodeParts(config, CallCounts()), further=lambda routes: routes.add_post("/size", size))
+    pages = HttpPort(NodeParts(config, CallCounts()), further=lambda: lambda routes: routes.add_post("/size", size))
     port = await pages.start()
     try:
         for length, status in ((BODY_BYTES_MAX, b"200"), (BODY_BYTES_MAX + 1, b"413")):

@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import platform
+import subprocess
+import sys
+
+import pytest
+
 from raftmq.ports import StorageError
 from raftmq.replica.idle_memory import KEPT_BYTES, QUIET_BYTES, QUIET_LOOKS, WORTH_BYTES, IdleMemory
 
@@ -53,3 +59,28 @@ async def test_a_broken_disk_is_reported() -> None:
     held.error = StorageError("a flush failed")
     await held.idle.release()
     assert held.failures == [held.error]
+
+
+THREADS = """
+import threading
+from raftmq.replica.idle_memory import trim_allocator, use_one_arena
+from raftmq.replica.resources import resident_bytes
+
+def work():
+    together.wait()
+    blocks = [bytearray(b"x") * 50_000 for _ in range(100)]
+    together.wait()
+
+use_one_arena()
+bytearray(8_000_000)  # a large block that is freed makes glibc keep more from then on, as in a node
+together, before = threading.Barrier(4), resident_bytes()
+threads = [threading.Thread(target=work) for _ in range(4)]
+[thread.start() for thread in threads], [thread.join() for thread in threads]
+trim_allocator()
+print(resident_bytes() - before)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators cannot be asked")
+def test_what_threads_have_freed_is_given_back_too() -> None:
+    assert int(subprocess.check_output([sys.executable, "-c", THREADS])) < 4_000_000

@@ -93,3 +93,19 @@ def test_what_is_in_memory_is_written_to_files_and_stays_readable(tmp_path: Path
         assert store.read_entries(GENERATION, LogIndex(1), LogIndex(ENTRIES), EVERYTHING) == log.entries
     finally:
         store.close()
+
+
+def test_what_was_read_is_given_back_as_well_as_what_was_written(tmp_path: Path) -> None:
+    log = LogBuilder()
+    for _ in range(4_000):
+        log.data(payload=bytes(1_000))  # too small for blob files, which have no cache
+    store = RocksStore(tmp_path / "data", node=NODE)
+    try:
+        store.write([put_row(GROUP, GENERATION), put(log.entries)])
+        for _ in range(3):
+            assert store.memory_bytes > 4_000_000
+            store.give_back()
+            assert store.memory_bytes < SIZE
+            assert store.read_entries(GENERATION, LogIndex(1), LogIndex(4_000), EVERYTHING) == log.entries
+    finally:
+        store.close()

@@ -1,0 +1,70 @@
+"""The node's http port. It listens from before the node's disk is open until after it is closed, but its pages are
+loaded for its first visitor: aiohttp and Prometheus's library take 13 MB, and as long to import as a third of all else.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from raftmq.observe.observed import NodeParts
+from raftmq.rpc.door import Door, MakeContext
+from raftmq.rpc.first_visit import OnFirstVisit
+from raftmq.rpc.shared_port import PlainTextClients
+
+if TYPE_CHECKING:
+    from raftmq.observe.http import HttpServer
+    from raftmq.observe.pages import AddRoutes, Pages
+
+CONNECTIONS_MAX = 128
+"""Open at the same time. Of more, the connection that has been silent for longest ends."""
+
+
+class HttpPort:
+    def __init__(
+        self,
+        observed: NodeParts,
+        further: Callable[[], AddRoutes] | None = None,
+        plain_text: PlainTextClients | None = None,
+    ) -> None:
+        """Strangers get no more than load balancers need. `further`: loads other pages, on a thread, and returns what
+        adds their routes. `plain_text`: see `Door`."""
+        self._observed = observed
+        self._further = further
+        self._pages: Pages | None = None
+        self._loading = asyncio.Lock()
+        self._door = Door(
+            lambda tls: OnFirstVisit(partial(self._server, tls)),
+            observed.security,
+            2 * CONNECTIONS_MAX,
+            plain_text,
+            for_strangers=True,
+        )
+
+    async def start(self) -> int:
+        """Listen, and return the port. Raises OSError."""
+        address = self._observed.config.http_bind
+        return await self._door.open(address.host, address.port)
+
+    async def renew(self) -> None:
+        await self._door.renew()
+
+    async def close(self) -> None:
+        self._door.shut()
+        for server in self._door.servers:
+            await server.close()
+        if self._pages is not None:
+            self._pages.close()
+
+    async def _server(self, tls: MakeContext | None) -> HttpServer:
+        async with self._loading:  # a port that accepts TLS and plain text has two servers
+            self._pages = self._pages or await asyncio.to_thread(self._load)
+        return self._pages.server(tls)
+
+    def _load(self) -> Pages:
+        """Takes longer than the event loop may stand still."""
+        from raftmq.observe.pages import Pages
+
+        return Pages(self._observed, None if self._further is None else self._further())

@@ -1,0 +1,75 @@
+"""What a process imports it pays for at each start, and a node in memory for all its life."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+import pytest
+
+from raftmq.cli.serving import plainly
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.config import ClusterConfig
+from raftmq.testkit import launcher
+from tests.integration.clusters import free_ports
+from tests.observe.asking import ask, get
+
+OF_NOBODY = {"raftmq.sim", "raftmq.chaos", "raftmq.testkit", "cramjam", "cryptography", "jwt", "urllib.request"}
+"""But of those who use them."""
+OF_THE_HTTP_PORT = {"aiohttp", "prometheus_client", "raftmq.console"}
+NOT_OF_NODES = {"typer", "rich", "pygments", "tenacity", "raftmq.client", "raftmq.kafka", "raftmq.amqp", "raftmq.sqs"}
+NOT_OF_COMMANDS = {
+    "pydantic", "yaml", "structlog", "rocksdict", "tenacity", "raftmq.client.blocking", "raftmq.broker",
+}  # fmt: skip
+
+
+def among(modules: Iterable[str], packages: set[str]) -> set[str]:
+    return {package for module in modules for package in packages if f"{module}.".startswith(f"{package}.")}
+
+
+def test_commands_that_are_given_addresses_load_only_the_client() -> None:
+    verbs = ["topic", "produce", "consume", "queue", "group", "exchange", "publish"]
+    script = f"import sys; from raftmq.cli.main import build; build({verbs}); print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert among(loaded, OF_NOBODY | OF_THE_HTTP_PORT | NOT_OF_COMMANDS) == set()
+
+
+@pytest.mark.integration
+async def test_a_node_loads_what_it_serves_and_its_pages_for_the_first_visitor(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def loaded() -> list[str]:
+        lines = cluster.log_file(node).read_text().splitlines()
+        return [line.split("'")[1] for line in lines if line.startswith("import '")]
+
+    monkeypatch.setenv("PYTHONVERBOSE", "1")
+    monkeypatch.setattr("raftmq.cli.supervisor.WHY_AFTER_SECONDS", float("inf"))
+    client, peer, http = free_ports(3)
+    cluster = LocalCluster(ClusterConfig(cluster="c", nodes=(launcher.entry(1, tmp_path, (client, peer, http)),)))
+    (node,) = cluster.nodes
+    async with launcher.started(cluster):
+        assert "raftmq.server" in loaded()
+        assert among(loaded(), OF_NOBODY | OF_THE_HTTP_PORT | NOT_OF_NODES) == set()
+        answers = await asyncio.gather(*(ask(http, get(path)) for path in ("/healthz", "/metrics", "/")))
+        assert [answer.split()[1] for answer in answers] == [b"200"] * 3
+
+
+def test_only_a_plain_command_line_of_a_node_is_read_without_typer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("RAFTMQ_CONFIG", raising=False)
+    for name in ("cluster.yml", "a.yml", "b.yml"):
+        Path(name).touch()
+    assert plainly(["--node", "2"]) == (2, Path("cluster.yml"))
+    monkeypatch.setenv("RAFTMQ_CONFIG", "b.yml")
+    assert plainly(["--node", "2"]) == (2, Path("b.yml"))
+    assert plainly(["--config", "a.yml", "--node", "3"]) == (3, Path("a.yml"))
+    others = (
+        "", "--node", "--node 0", "--node -1", "--node x", "--node=1", "--node 1 --help", "--node 1 --node 2",
+        "--node 1 --nodes 2", "--config a.yml", "--node 1 --config none.yml", "--node " + "9" * 5000,
+    )  # fmt: skip
+    assert [line for line in others if plainly(line.split()) is not None] == []
