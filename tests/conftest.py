@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.forking import Forks, forked_commands
+
 if TYPE_CHECKING:
     from tests.integration.clusters import Spare
 
@@ -23,8 +25,11 @@ if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):
     sys.pycache_prefix = os.environ["PYTHONPYCACHEPREFIX"] = str(Path(__file__).parents[1] / ".pytest_cache/bytecode")
 
 # An example takes as long as the machine takes: a pause of a busy machine is no failure.
-settings.register_profile("raftmq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("raftmq")
+settings.register_profile("random", deadline=None, derandomize=False, suppress_health_check=[HealthCheck.too_slow])
+# The same examples in every run, so that a test fails for a change, not for luck. `--hypothesis-profile random` looks
+# for new ones.
+settings.register_profile("seeded", settings.get_profile("random"), derandomize=True, database=None)
+settings.load_profile("seeded")
 
 
 def pytest_collection_finish() -> None:
@@ -32,6 +37,13 @@ def pytest_collection_finish() -> None:
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 20, 50)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def forks() -> Iterator[Forks]:
+    """Nodes and commands are forked from a process that has imported raftmq."""
+    with forked_commands() as forks:
+        yield forks
 
 
 @pytest.fixture(scope="session")

@@ -6,9 +6,7 @@ import asyncio
 import json
 import os
 import socket
-import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -54,21 +52,8 @@ def closed_address() -> Iterator[str]:
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("RAFTMQ_")} | {"NO_COLOR": "1"}
 
 
-@pytest.fixture(scope="session")
-def forking(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """The socket of a process that has imported ``raftmq``, and runs it. That takes longer than most commands."""
-    path = tmp_path_factory.mktemp("forking") / "socket"
-    command = [sys.executable, "-m", "tests.cli.forking", str(path)]
-    with subprocess.Popen(command, cwd=ROOT, env=ENVIRONMENT) as server:
-        while not path.exists():
-            assert server.poll() is None
-            time.sleep(0.01)
-        yield path
-        server.terminate()
-
-
 @pytest.fixture
-def raftmq_command(tmp_path: Path, forking: Path) -> Command:
+def raftmq_command(tmp_path: Path) -> Command:
     """Runs ``raftmq`` with arguments in an empty directory, to its end."""
 
     async def run(*arguments: str, stdin: bytes = b"", **variables: str) -> Ended:
@@ -76,14 +61,17 @@ def raftmq_command(tmp_path: Path, forking: Path) -> Command:
             files = [Path(streams, name) for name in ("in", "out", "err")]
             for file, content in zip(files, (stdin, b"", b""), strict=True):
                 file.write_bytes(content)
-            wanted = {
-                "arguments": arguments, "directory": str(tmp_path), "variables": ENVIRONMENT | variables,
-                "files": [str(file) for file in files],
-            }  # fmt: skip
-            reader, writer = await asyncio.open_unix_connection(forking)
-            writer.write(json.dumps(wanted).encode() + b"\n")
-            code = int(await reader.readline())
-            writer.close()
+            with files[0].open("rb") as given, files[1].open("wb") as out, files[2].open("wb") as err:
+                command = await asyncio.create_subprocess_exec(
+                    sys.executable, "-m", "raftmq", *arguments,
+                    stdin=given, stdout=out, stderr=err, cwd=tmp_path, env=ENVIRONMENT | variables,
+                )  # fmt: skip
+            try:
+                code = await command.wait()
+            finally:
+                if command.returncode is None:  # the test has given up
+                    command.kill()
+                    await command.wait()
             return Ended(code, files[1].read_bytes().decode(), files[2].read_bytes().decode())
 
     return run

@@ -16,10 +16,10 @@ from raftmq.cli.main import build
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.records.batch import partition_for_key
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
-from tests.cli.conftest import Command, against, forking, raftmq_command
+from tests.cli.conftest import Command, against, raftmq_command
 from tests.console.api import Api, Refused, b64
 
-__all__ = ["forking", "raftmq_command"]
+__all__ = ["raftmq_command"]
 
 pytestmark = pytest.mark.integration
 

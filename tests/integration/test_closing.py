@@ -16,11 +16,11 @@ import raftmq
 from raftmq.cli.supervisor import LocalCluster, SupervisorError
 from raftmq.config import dump, load
 from raftmq.ids import NodeId
-from tests.cli.conftest import Command, forking, raftmq_command
+from tests.cli.conftest import Command, raftmq_command
 from tests.integration.clusters import configuration, end
 from tests.integration.workload import until
 
-__all__ = ["forking", "raftmq_command"]
+__all__ = ["raftmq_command"]
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 

@@ -23,11 +23,11 @@ from raftmq.cli.rabbitmq.plan import plan_of
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.errors import DeadlineExceeded, Outcome
 from tests.amqp.client import Client, connected, until
-from tests.cli.conftest import Command, against, closed_address, forking, raftmq_command
+from tests.cli.conftest import Command, against, closed_address, raftmq_command
 from tests.integration import clusters
 from tests.rabbitmq.exports import SHOP, policy
 
-__all__ = ["closed_address", "forking", "raftmq_command"]
+__all__ = ["closed_address", "raftmq_command"]
 pytestmark = pytest.mark.integration
 
 OK, USAGE, UNAVAILABLE, REFUSED, INTERRUPTED = 0, 2, 3, 4, 130

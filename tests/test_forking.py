@@ -1,0 +1,51 @@
+"""A forked command is what a new interpreter would be."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from raftmq.cli.listeners import command_line
+from tests.cli.conftest import ENVIRONMENT
+from tests.forking import COMMAND, Forks
+
+pytestmark = pytest.mark.integration
+WAITS = [*COMMAND, "config", "check", "--config", "/dev/stdin"]
+
+
+def is_forked(pid: int) -> bool:
+    """A new interpreter has had no time for gRPC, and needs none to check a file."""
+    return "cygrpc" in Path(f"/proc/{pid}/maps").read_text()
+
+
+@pytest.mark.parametrize("arguments", [["--version"], ["config", "check"], ["topic", "lst"]])
+def test_it_says_the_same_and_ends_alike(forks: Forks, arguments: list[str], tmp_path: Path) -> None:
+    def run() -> tuple[int, bytes, bytes]:
+        variables = ENVIRONMENT | {"RAFTMQ_CONFIG": "other.yml", "COLUMNS": "50"}
+        done = subprocess.run([*COMMAND, *arguments], cwd=tmp_path, env=variables, capture_output=True, check=False)
+        return done.returncode, done.stdout, done.stderr
+
+    (tmp_path / "other.yml").write_text("cluster: 7\n")
+    forked = run()
+    with forks.off():
+        assert run() == forked
+
+
+def test_it_is_a_child_with_its_command_line_and_session_that_signals_end(forks: Forks) -> None:
+    with subprocess.Popen(WAITS, stdin=subprocess.PIPE, start_new_session=True) as child:
+        assert is_forked(child.pid) == forks.is_on
+        assert command_line(child.pid) == " ".join(WAITS) or not forks.is_on
+        assert os.getsid(child.pid) == child.pid
+        child.kill()
+        assert child.wait() == -signal.SIGKILL
+
+
+@pytest.mark.parametrize("variable", ["LD_PRELOAD", "PYTHONHASHSEED"])
+def test_what_counts_at_the_start_of_a_process_makes_it_a_new_one(variable: str) -> None:
+    with subprocess.Popen(WAITS, stdin=subprocess.PIPE, env=os.environ | {variable: ""}) as child:
+        assert not is_forked(child.pid)
+        child.kill()
