@@ -66,7 +66,7 @@ if TYPE_CHECKING:
     from raftmq.amqp.port import AmqpPort
     from raftmq.kafka.port import KafkaPort
     from raftmq.observe.pages import AddRoutes
-    from raftmq.sqs.port import SqsPort
+    from raftmq.sqs.door import SqsDoor
 
 _log = structlog.get_logger(__name__)
 
@@ -99,7 +99,7 @@ class Node:
         self._closers = AsyncExitStack()
         self._security: Security = PLAIN_TEXT
         self._plain_text = PlainTextClients()
-        self._ports: list[KafkaPort | AmqpPort | SqsPort] = []
+        self._ports: list[KafkaPort | AmqpPort | SqsDoor] = []
         """For clients of other protocols."""
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
@@ -216,9 +216,9 @@ class Node:
 
     async def _serve_sqs(self, assembly: NodeCore, connections_max: int) -> None:
         """Also a node without the port carries out the move tasks of the queues that it leads."""
+        from raftmq.sqs.door import SqsDoor
         from raftmq.sqs.moves import Mover
         from raftmq.sqs.parts import Parts
-        from raftmq.sqs.port import SqsPort
 
         config = self._config
         parts = self._observed.sqs = Parts(config.cluster, assembly.view, assembly.calls, self._counts)
@@ -227,9 +227,9 @@ class Node:
         self._closers.callback(moving.cancel)
         if (port := config.entry.sqs_port) is not None:
             listen_at = config.entry.bind_host, port
-            await self._open(SqsPort(parts, listen_at, connections_max, self._security, self._plain_text))
+            await self._open(SqsDoor(parts, listen_at, connections_max, self._security, self._plain_text))
 
-    async def _open(self, port: KafkaPort | AmqpPort | SqsPort) -> None:
+    async def _open(self, port: KafkaPort | AmqpPort | SqsDoor) -> None:
         self._ports.append(port)
         await port.start()
         self._closers.push_async_callback(port.close, CLIENT_GRACE_S)

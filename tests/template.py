@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any
 
 LOADED_LATER = (
-    "raftmq.amqp.port", "raftmq.console.pages", "raftmq.kafka.port", "raftmq.observe.pages", "raftmq.client.blocking",
-    "tenacity",
+    "raftmq.amqp.port", "raftmq.console.pages", "raftmq.kafka.port", "raftmq.observe.pages", "raftmq.sqs.port",
+    "raftmq.client.blocking", "tenacity",
 )  # fmt: skip
 MESSAGE_BYTES_MAX = 1 << 20
 _exit_codes: list[object] = []

@@ -6,16 +6,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING
 
 from raftmq.observe.observed import NodeParts
-from raftmq.rpc.door import Door, MakeContext
-from raftmq.rpc.first_visit import OnFirstVisit
+from raftmq.rpc.first_visit import LazyDoor
 from raftmq.rpc.shared_port import PlainTextClients
 
 if TYPE_CHECKING:
-    from raftmq.observe.http import HttpServer
     from raftmq.observe.pages import AddRoutes, Pages
 
 CONNECTIONS_MAX = 128
@@ -33,15 +30,10 @@ class HttpPort:
         adds their routes. `plain_text`: see `Door`."""
         self._observed = observed
         self._further = further
-        self._pages: Pages | None = None
-        self._loading = asyncio.Lock()
-        self._door = Door(
-            lambda tls: OnFirstVisit(partial(self._server, tls)),
-            observed.security,
-            2 * CONNECTIONS_MAX,
-            plain_text,
+        self._door = LazyDoor(
+            lambda: asyncio.to_thread(self._load), observed.security, 2 * CONNECTIONS_MAX, plain_text,
             for_strangers=True,
-        )
+        )  # fmt: skip
 
     async def start(self) -> int:
         """Listen, and return the port. Raises OSError."""
@@ -52,16 +44,8 @@ class HttpPort:
         await self._door.renew()
 
     async def close(self) -> None:
-        self._door.shut()
-        for server in self._door.servers:
-            await server.close()
-        if self._pages is not None:
-            self._pages.close()
-
-    async def _server(self, tls: MakeContext | None) -> HttpServer:
-        async with self._loading:  # a port that accepts TLS and plain text has two servers
-            self._pages = self._pages or await asyncio.to_thread(self._load)
-        return self._pages.server(tls)
+        if (pages := await self._door.close()) is not None:
+            pages.close()
 
     def _load(self) -> Pages:
         """Takes longer than the event loop may stand still."""

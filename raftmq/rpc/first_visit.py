@@ -10,11 +10,15 @@ import asyncio
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Protocol
+from functools import partial
+from typing import Generic, Protocol, TypeVar
 
 import structlog
 
+from raftmq.rpc.door import Door, MakeContext
+from raftmq.rpc.shared_port import PlainTextClients
 from raftmq.rpc.stream_listener import listening_sockets
+from raftmq.tls.node import Security
 
 AGAIN_S = 1.0
 """After a server could not be made, the next visitor waits so long."""
@@ -32,8 +36,60 @@ class Server(Protocol):
     async def close(self) -> None: ...
 
 
+class Site(Protocol):
+    """What is behind a door."""
+
+    def server(self, tls: MakeContext | None) -> Server:
+        """`tls`: makes its TLS contexts; None: it speaks plain text."""
+
+
+SiteT = TypeVar("SiteT", bound=Site)
+
+
+class LazyDoor(Generic[SiteT]):
+    """A `Door` whose site is loaded once, for its first visitor. What takes long, `load` has to do on a thread."""
+
+    def __init__(
+        self,
+        load: Callable[[], Awaitable[SiteT]],
+        security: Security,
+        connections_max: int,
+        plain_text: PlainTextClients | None = None,
+        *,
+        for_strangers: bool = False,
+    ) -> None:
+        self._load = load
+        self._site: SiteT | None = None
+        self._loading = asyncio.Lock()
+        self._door = Door(
+            lambda tls: OnFirstVisit(partial(self._server, tls)), security, connections_max, plain_text,
+            for_strangers=for_strangers,
+        )  # fmt: skip
+
+    async def open(self, host: str, port: int) -> int:
+        """Listen, and return the port. Raises OSError."""
+        return await self._door.open(host, port)
+
+    async def renew(self) -> None:
+        """Take new certificates into use, for new connections."""
+        await self._door.renew()
+
+    async def close(self) -> SiteT | None:
+        """Stop listening, and close the servers. Returns the site, for its owner to close; None: nobody has come."""
+        self._door.shut()
+        for server in self._door.servers:
+            await server.close()
+        return self._site
+
+    async def _server(self, tls: MakeContext | None) -> Server:
+        async with self._loading:  # a port that accepts TLS and plain text has two servers
+            if self._site is None:
+                self._site = await self._load()
+        return self._site.server(tls)
+
+
 class OnFirstVisit:
-    """`make`: the server; what takes long it has to do on a thread."""
+    """One listener. `make`: its server."""
 
     def __init__(self, make: Callable[[], Awaitable[Server]]) -> None:
         self._make = make

@@ -16,8 +16,7 @@ from aiohttp import web
 from raftmq.access.audit import client_address
 from raftmq.access.callers import Caller
 from raftmq.errors import RaftmqError
-from raftmq.rpc.door import Door, MakeContext
-from raftmq.rpc.shared_port import PlainTextClients
+from raftmq.rpc.door import MakeContext
 from raftmq.rpc.stream_listener import PortListener
 from raftmq.sqs.call import REGION, Call
 from raftmq.sqs.connections import HANDSHAKE_S, Connection, Connections
@@ -26,7 +25,6 @@ from raftmq.sqs.operations import OPERATIONS
 from raftmq.sqs.parts import Parts
 from raftmq.sqs.records import as_uuid
 from raftmq.sqs.refusals import Refusal, refusal_of, shown
-from raftmq.tls.node import Security
 
 _log = structlog.get_logger(__name__)
 
@@ -37,38 +35,17 @@ _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, check_circ
 
 
 class SqsPort:
-    """`listen_at`: host and port."""
+    """What is behind ``door.SqsDoor``."""
 
-    def __init__(
-        self,
-        parts: Parts,
-        listen_at: tuple[str, int],
-        connections_max: int,
-        security: Security,
-        plain_text: PlainTextClients,
-    ) -> None:
+    def __init__(self, parts: Parts, connections_max: int) -> None:
         self._parts = parts
-        self._listen_at = listen_at
-        self._connections = connections = Connections(parts, self._answer, connections_max)
+        self._connections = Connections(parts, self._answer, connections_max)
 
-        def serve(tls: MakeContext | None) -> PortListener:
-            return PortListener(lambda: Connection(connections), tls, HANDSHAKE_S)
-
-        self._door = Door(serve, security, connections_max, plain_text)
-
-    async def start(self) -> None:
-        """Raises OSError."""
-        await self._door.open(*self._listen_at)
-
-    async def renew(self) -> None:
-        """Take new certificates into use, for new connections."""
-        await self._door.renew()
+    def server(self, tls: MakeContext | None) -> PortListener:
+        return PortListener(lambda: Connection(self._connections), tls, HANDSHAKE_S)
 
     async def close(self, grace_s: float) -> None:
         """Answer the requests under way; polls that wait, with no messages."""
-        self._door.shut()
-        for listener in self._door.servers:
-            listener.stop()
         self._parts.end_polls()
         await self._connections.close(grace_s)
 

@@ -20,7 +20,16 @@ from tests.observe.asking import ask, get
 OF_NOBODY = {"raftmq.sim", "raftmq.chaos", "raftmq.testkit", "cramjam", "cryptography", "jwt", "urllib.request"}
 """But of those who use them."""
 OF_THE_HTTP_PORT = {"aiohttp", "prometheus_client", "raftmq.console"}
-NOT_OF_NODES = {"typer", "rich", "pygments", "tenacity", "raftmq.client", "raftmq.kafka", "raftmq.amqp", "raftmq.sqs"}
+NOT_OF_NODES = {
+    "typer",
+    "rich",
+    "pygments",
+    "tenacity",
+    "raftmq.client",
+    "raftmq.kafka",
+    "raftmq.amqp",
+    "raftmq.sqs.port",
+}
 NOT_OF_COMMANDS = {
     "pydantic", "yaml", "structlog", "rocksdict", "tenacity", "raftmq.client.blocking", "raftmq.broker",
 }  # fmt: skip
@@ -47,14 +56,16 @@ async def test_a_node_loads_what_it_serves_and_its_pages_for_the_first_visitor(
 
     monkeypatch.setenv("PYTHONVERBOSE", "1")
     monkeypatch.setattr("raftmq.cli.supervisor.WHY_AFTER_SECONDS", float("inf"))
-    client, peer, http = free_ports(3)
-    cluster = LocalCluster(ClusterConfig(cluster="c", nodes=(launcher.entry(1, tmp_path, (client, peer, http)),)))
+    client, peer, http, sqs = free_ports(4)
+    entry = launcher.entry(1, tmp_path, (client, peer, http), sqs_port=sqs)
+    cluster = LocalCluster(ClusterConfig(cluster="c", nodes=(entry,)))
     (node,) = cluster.nodes
     async with launcher.started(cluster):
         assert "raftmq.server" in loaded()
         assert among(loaded(), OF_NOBODY | OF_THE_HTTP_PORT | NOT_OF_NODES) == set()
         answers = await asyncio.gather(*(ask(http, get(path)) for path in ("/healthz", "/metrics", "/")))
         assert [answer.split()[1] for answer in answers] == [b"200"] * 3
+        assert b"MissingAction" in await ask(sqs, get("/"))
 
 
 def test_only_a_plain_command_line_of_a_node_is_read_without_typer(

@@ -25,9 +25,6 @@ class Greeter(StreamListener):
         writer.write(b"hello")
         writer.close()
 
-    async def close(self) -> None:
-        self.stop()
-
 
 async def visit(port: int) -> bytes:
     reader, writer = await asyncio.open_connection(HOST, port)

@@ -1,0 +1,52 @@
+"""Listens for clients of Amazon SQS. What answers them is loaded when the first one comes: with aiohttp, it is 13 MB.
+While the cluster accepts TLS and plain text, so does this port."""
+
+from __future__ import annotations
+
+import asyncio
+from importlib import import_module
+from typing import TYPE_CHECKING
+
+from raftmq.rpc.first_visit import LazyDoor
+from raftmq.rpc.shared_port import PlainTextClients
+from raftmq.sqs.parts import Parts
+from raftmq.tls.node import Security
+
+if TYPE_CHECKING:
+    from raftmq.sqs.port import SqsPort
+
+
+class SqsDoor:
+    """`listen_at`: host and port."""
+
+    def __init__(
+        self,
+        parts: Parts,
+        listen_at: tuple[str, int],
+        connections_max: int,
+        security: Security,
+        plain_text: PlainTextClients,
+    ) -> None:
+        self._parts = parts
+        self._listen_at = listen_at
+        self._connections_max = connections_max
+        self._door = LazyDoor(self._load, security, connections_max, plain_text)
+
+    async def start(self) -> None:
+        """Raises OSError."""
+        await self._door.open(*self._listen_at)
+
+    async def renew(self) -> None:
+        """Take new certificates into use, for new connections."""
+        await self._door.renew()
+
+    async def close(self, grace_s: float) -> None:
+        """Answer the requests under way; polls that wait, with no messages."""
+        if (port := await self._door.close()) is not None:
+            await port.close(grace_s)
+
+    async def _load(self) -> SqsPort:
+        await asyncio.to_thread(import_module, "raftmq.sqs.port")
+        from raftmq.sqs.port import SqsPort
+
+        return SqsPort(self._parts, self._connections_max)
