@@ -7,7 +7,10 @@ moment that the test chooses. gRPC's own deadlines go by the real clock.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
 
 
 class LoopClock:
@@ -22,6 +25,26 @@ class LoopClock:
     def advance(self, seconds: float) -> None:
         """What was due within `seconds` is due now."""
         self._ahead_s += seconds
+
+    @contextmanager
+    def hurried(self) -> Iterator[None]:
+        """Skip whatever time the loop would sleep, unless its threads are at work. Not for work with sockets, for which
+        nothing would wait any more."""
+        selector = self._loop._selector  # type: ignore[attr-defined]
+        select, run, on_threads = selector.select, self._loop.run_in_executor, list[asyncio.Future[object]]()
+
+        def noted(*arguments: Any) -> asyncio.Future[object]:
+            on_threads.append(run(*arguments))
+            return on_threads[-1]
+
+        def without_sleep(timeout: float | None = None) -> object:
+            if timeout and all(work.done() for work in on_threads):
+                self.advance(timeout)
+                timeout = 0
+            return select(timeout)
+
+        with patch.object(selector, "select", without_sleep), patch.object(self._loop, "run_in_executor", noted):
+            yield
 
     def at_call(self, number: int, seconds: float) -> Callable[..., None]:
         """A function that advances the clock when it is called for the `number`-th time, whatever it is called with."""

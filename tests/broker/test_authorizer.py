@@ -37,6 +37,7 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import access_pb2, admin_pb2, broker_pb2, exchanges_pb2, groups_pb2, queue_pb2, types_pb2
 from tests.broker.cluster import Node
 from tests.broker.test_group_service import lead
+from tests.clock import LoopClock
 
 READ, WRITE, DESCRIBE = int(Operation.READ), int(Operation.WRITE), int(Operation.DESCRIBE)
 TOPIC, GROUP, EXCHANGE = Resource.TOPIC, Resource.GROUP, Resource.EXCHANGE
@@ -314,18 +315,18 @@ def _requests(method: str) -> Iterator[Message]:
         yield request
 
 
-async def _said(node: Node, method: str, caller: Caller) -> list[Any]:
+async def _said(node: Node, clock: LoopClock, method: str, caller: Caller) -> list[Any]:
     """The answers to those requests that get one."""
     answers = []
     for request in _requests(method):
-        with suppress(RaftmqError):
+        with suppress(RaftmqError), clock.hurried():  # some wait for what no fake has
             answers.append(GetMessageClass(METHODS[method].output_type).FromString(
                 await called(node, method, request, caller)
             ))  # fmt: skip
     return answers
 
 
-async def test_no_answer_tells_of_what_is_hidden(guarded: Node) -> None:
+async def test_no_answer_tells_of_what_is_hidden(guarded: Node, clock: LoopClock) -> None:
     """All methods that read, by a user who may do everything with one topic, group and exchange: others have the name
     of the topic 'orders' in theirs."""
     lead(guarded)
@@ -345,9 +346,9 @@ async def test_no_answer_tells_of_what_is_hidden(guarded: Node) -> None:
     told = set()
     known = guarded.calls.methods
     for name in [name for name, method in METHODS.items() if (row := known.get(full_name(method))) and row.entry.reads]:
-        if any(b"orders" in answer.SerializeToString() for answer in await _said(guarded, name, ADMIN)):
+        if any(b"orders" in answer.SerializeToString() for answer in await _said(guarded, clock, name, ADMIN)):
             told.add(name)
-        for answer in await _said(guarded, name, BILLING):
+        for answer in await _said(guarded, clock, name, BILLING):
             assert b"orders" not in answer.SerializeToString(), f"{name}: {answer}"
             if name in LISTS and hasattr(answer, "total"):
                 (rows,) = {path for path in LISTS[name] if "[]" not in path}

@@ -28,6 +28,7 @@ from raftmq.v1 import groups_pb2
 from tests.broker.cluster import Node, running
 from tests.broker.fakes import FakeQueues, image_of, topic_record
 from tests.broker.test_group_service import lead
+from tests.clock import LoopClock
 from tests.kafka.test_admin import CLUSTER
 
 THERE, CLASSIC, MISSING = "known", "classic", "missing"
@@ -62,7 +63,8 @@ async def asked(tmp_path: Path) -> Any:
         await node.cluster.ensure_groups_topic(1_000)
         await admin.call("Groups.Heartbeat", groups_pb2.HeartbeatRequest(group=THERE, member_id="m", topics=[THERE]))
         join = _request(APIS[ApiKey.JOIN_GROUP].fields[0], CLASSIC) | {"member_id": "", "group_instance_id": None}
-        joined = await handlers.table[ApiKey.JOIN_GROUP](SimpleNamespace(**join), 1, admin)
+        with LoopClock().hurried():  # a new group waits for more members
+            joined = await handlers.table[ApiKey.JOIN_GROUP](SimpleNamespace(**join), 1, admin)
         assert joined is not None
         assert "error_code" not in joined, joined
 
