@@ -30,6 +30,7 @@ from raftmq.metadata import operations
 from raftmq.metadata.balance import BalancePlan
 from raftmq.metadata.events import Event, OperationKind
 from raftmq.metadata.image import MetadataImage, OperationRecord, OperationState, PartitionRecord, is_vacant, taken
+from raftmq.metadata.maps import differences
 from raftmq.metadata.outlook import Outlook, moves_of, outlook
 from raftmq.ports import Clock
 from raftmq.raft.types import Membership
@@ -440,8 +441,10 @@ class Refilling:
         self._host = host
         self._groups = groups
         self._looked_at: MetadataImage | None = None
+        self._vacant: dict[GroupId, PartitionRecord] = {}
+        """Partitions of that image with vacant seats."""
         self._short: dict[GroupId, PartitionRecord] = {}
-        """Partitions with vacant seats, whose other replicas may not have their votes yet."""
+        """Those of them whose other replicas may not have their votes yet."""
 
     async def run(self) -> None:
         while True:
@@ -461,12 +464,7 @@ class Refilling:
     async def _round(self) -> None:
         image = self._controller.image
         if image is not self._looked_at:
-            self._short = {
-                partition.group: partition
-                for _, partition in image.partitions()
-                if partition.move is None and 0 < len(taken(partition.replicas)) < len(partition.replicas)
-            }
-            self._looked_at = image
+            self._follow(image)
         if not self._short:
             return
         # As in ``Operations``: after the barrier this node knows all earlier decisions, and it reads each group's
@@ -475,6 +473,18 @@ class Refilling:
         if self._controller.image is not image:
             return
         await asyncio.gather(*(self._step(partition) for _, partition in sorted(self._short.items())[:AT_ONCE]))
+
+    def _follow(self, image: MetadataImage) -> None:
+        """Looks at the topics that have changed, not at all."""
+        if self._looked_at is None:
+            self._vacant = {}
+        for old, new in differences({} if self._looked_at is None else self._looked_at.topics, image.topics):
+            for partition in () if old is None else old.partitions:
+                self._vacant.pop(partition.group, None)
+            for partition in () if new is None else new.partitions:
+                if partition.move is None and 0 < len(taken(partition.replicas)) < len(partition.replicas):
+                    self._vacant[partition.group] = partition
+        self._short, self._looked_at = dict(self._vacant), image
 
     async def _step(self, partition: PartitionRecord) -> None:
         try:

@@ -17,18 +17,19 @@ from collections.abc import Iterable
 from raftmq.consumer_groups.commands import Change, Commit
 from raftmq.consumer_groups.group import ConsumerGroup
 from raftmq.consumer_groups.types import Position, TopicPartition
-from raftmq.metadata.image import TopicRecord
+from raftmq.metadata.image import MetadataImage, TopicRecord
 
 LATE_MS = 10_000
 
 
-def begin_added(groups: Iterable[ConsumerGroup], topics: Iterable[TopicRecord]) -> list[tuple[str, Change]]:
-    """The commits that are due, by name of the group."""
-    grown = [topic for topic in topics if any(partition.added_ms for partition in topic.partitions[-1:])]
+def begin_added(groups: Iterable[ConsumerGroup], image: MetadataImage) -> list[tuple[str, Change]]:
+    """The commits that are due, by name of the group. Topics that no group has read are not looked at."""
     changes: list[tuple[str, Change]] = []
-    for group in groups if grown else ():
-        if group.members or not group.offsets:
+    for group in groups:
+        if group.members:
             continue
+        read = map(image.topic_by_id, sorted({key.topic_id for key in group.offsets}))
+        grown = [topic for topic in read if topic and any(partition.added_ms for partition in topic.partitions[-1:])]
         added = tuple((key, Position(0)) for topic in grown for key in _added(group, topic))
         if added:
             classic = group.classic

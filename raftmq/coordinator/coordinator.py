@@ -370,7 +370,7 @@ class Coordinator:
         image = self._image()
         if self._begun.get(at) is image.topics or not self._is_current():
             return []
-        changes = begin_added(self.machine(at).groups.values(), image.topics.values())
+        changes = begin_added(self.machine(at).groups.values(), image)
         if not changes:
             self._begun[at] = image.topics
         return changes
@@ -382,12 +382,11 @@ class Coordinator:
         checked, checked_epochs = self._checked.get(at, (None, 0))
         if (checked is image and checked_epochs == epochs) or not self._is_current():
             return []
-        present = {topic.topic_id for topic in image.topics.values()}
         changes: list[tuple[str, Change]] = []
         for name, group in sorted(machine.groups.items()):
             facts = self._facts(sorted({topic for member in group.members.values() for topic in member.topics}), group)
             known = {key.topic_id for key in (*group.offsets, *group.owners, *group.pending)}
-            deleted = tuple(sorted(filter(image.has_heard_of, known - present)))
+            deleted = tuple(sorted(it for it in known if image.has_heard_of(it) and it not in image.topic_names))
             if deleted or {topic.name: topic for topic in facts} != group.facts:
                 changes.append((name, commands.TopicsChanged(facts, deleted)))
         if not changes:

@@ -15,10 +15,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from raftmq.consumer_groups.machine import GroupsMachine
-from raftmq.ids import Term, Tick
+from raftmq.ids import LogIndex, Term, Tick
 
 GRACE_MS = 5_000
 """Longer than a leader that was cut off goes on believing in itself."""
+_NEVER = 1 << 62
 
 
 @dataclass(slots=True)
@@ -38,6 +39,8 @@ class Sessions:
         self._of: dict[tuple[str, str], _Session] = {}
         self._expiring: dict[tuple[str, str], str] = {}
         """And why."""
+        self._calm: tuple[LogIndex, Tick] | None = None
+        """While the machine has applied just so much, no member lapses before then. Heartbeats only put that off."""
         for name, member_id, timeout_ms in self._members():
             self._of[name, member_id] = _Session(now, Tick(now + timeout_ms + grace_ms))
 
@@ -56,6 +59,7 @@ class Sessions:
         """The member's expiry is committed or refused: a member of that id has joined since."""
         self._expiring.pop((name, member_id), None)
         self._of.pop((name, member_id), None)
+        self._calm = None
 
     def silence(self, name: str, member_id: str, now: Tick) -> int:
         """Milliseconds since the member was heard, or since this coordinator began."""
@@ -64,8 +68,11 @@ class Sessions:
 
     def lapsed(self, now: Tick) -> list[tuple[str, str, str]]:
         """(group, member, why) of the members that are to be expired; the same again until ``decided``."""
+        applied = self._machine.applied_index
+        if self._calm is not None and self._calm[0] == applied and now < self._calm[1]:
+            return []
         found: list[tuple[str, str, str]] = []
-        expiring = self._expiring
+        expiring, ends = self._expiring, list[int]()
         present = set()
         for name, member_id, timeout_ms in self._members():
             key = (name, member_id)
@@ -77,14 +84,18 @@ class Sessions:
             elif session.revoking_since is None:
                 session.revoking_since = now
             patience_ms = group.members[member_id].rebalance_timeout_ms
-            if session.revoking_since is not None and session.revoking_since + patience_ms <= now:
-                expiring.setdefault(key, f"did not give up partitions for {patience_ms} ms")
+            ends.append(session.deadline)
+            if session.revoking_since is not None:
+                ends.append(session.revoking_since + patience_ms)
+                if ends[-1] <= now:
+                    expiring.setdefault(key, f"did not give up partitions for {patience_ms} ms")
             if session.deadline <= now:
                 expiring.setdefault(key, f"not heard for {now - session.heard} ms")
                 found.append((name, member_id, expiring[key]))
         for gone in self._of.keys() - present:
             del self._of[gone]
         self._expiring = {key: why for key, why in expiring.items() if key in present}
+        self._calm = applied, Tick(min(ends, default=_NEVER))
         return found
 
     def _members(self) -> Iterable[tuple[str, str, int]]:

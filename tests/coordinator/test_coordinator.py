@@ -265,7 +265,7 @@ async def test_a_group_keeps_what_it_has_of_topics_of_which_its_new_coordinator_
     assert await setting.beat(AT, "b") == (2, [])
     assert await setting.beat(AT, "a", 2, 0) == (2, [0]), "the other one is for who has just joined"
     assert key in setting.coordinator.group(AT, "g").offsets
-    setting.image = replace(later, topics={})
+    setting.image = replace(later, topics={}, topic_names={})
     await setting.look()
     assert await setting.beat(AT, "a", 2, 0) == (3, []), "now it has heard that the topic is deleted"
     assert not setting.coordinator.group(AT, "g").offsets
