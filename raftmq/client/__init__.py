@@ -16,7 +16,7 @@ depends on the protocol, the record format and the errors, and on no code of the
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raftmq.client.access_rules import AccessRule, AccessRules
+from raftmq.client.access_rules import AccessKey, AccessRule, AccessRules
 from raftmq.client.admin import NewTopic
 from raftmq.client.client import Client, connect
 from raftmq.client.connection import AddressMap
@@ -42,6 +42,7 @@ from raftmq.client.queue_admin import (
     QueueSettings,
     Redriven,
 )
+from raftmq.client.receiving_once import ReceivedMessage
 from raftmq.client.retry import RetryPolicy
 from raftmq.client.table import Table
 from raftmq.client.transaction_admin import TransactionDescription, TransactionSummary
@@ -79,6 +80,7 @@ else:
 __all__ = [
     "CORRELATION_ID",
     "REPLY_TO",
+    "AccessKey",
     "AccessRule",
     "AccessRules",
     "AckReceipt",
@@ -111,6 +113,7 @@ __all__ = [
     "QueueMessage",
     "QueueSettings",
     "QueueWorker",
+    "ReceivedMessage",
     "RecordReceipt",
     "Redriven",
     "ReplicaDescription",

@@ -244,6 +244,7 @@ class BlockingQueues(_Part[Queues]):
     list_temporary = waited(Queues.list_temporary)
     describe_group = waited(Queues.describe_group)
     peek = waited(Queues.peek)
+    receive = waited(Queues.receive)
     settle = waited(Queues.settle)
     extend = waited(Queues.extend)
     redrive = waited(Queues.redrive)
@@ -269,6 +270,9 @@ class BlockingUsers(_Part[Users]):
     add = waited(Users.add)
     set_password = waited(Users.set_password)
     delete = waited(Users.delete)
+    add_key = waited(Users.add_key)
+    withdraw_key = waited(Users.withdraw_key)
+    list_keys = waited(Users.list_keys)
     list = waited(Users.list)
     who_am_i = waited(Users.who_am_i)
 
@@ -302,6 +306,7 @@ class BlockingMessage:
     headers: tuple[tuple[str, bytes], ...]
     timestamp_ms: int | None
     append_time_ms: int
+    first_delivery_time_ms: int | None
     time_ms: int
     attempt: int
     failures: int
