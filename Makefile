@@ -21,8 +21,11 @@ $(STAMP): pyproject.toml
 demo: $(STAMP) ## Three nodes, 336,776 real flights, one SIGKILL, a verdict
 	@$(BIN)/raftmq demo
 
-test: $(STAMP) ## Run all tests, but for those that take minutes
-	@$(BIN)/python -m pytest --numprocesses 2 --dist worksteal -m 'not slow'
+# Tests of real nodes wait half of their time, for elections and the like: it takes four at once to keep two cores busy.
+JOBS ?= 4
+
+test: $(STAMP) ## Run all tests, but for those that take minutes; JOBS at once
+	@$(BIN)/python -m pytest --numprocesses $(JOBS) --dist worksteal -m 'not slow'
 
 slow: $(STAMP) ## Run the others: clients in other languages, experiments, what bench does to nodes
 	@$(BIN)/python -m pytest -m slow

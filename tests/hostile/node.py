@@ -180,9 +180,9 @@ class Node:
         assert fetched.batches[0].records == batch.records
 
     def memory_mib(self) -> int:
-        """Resident memory of the process."""
+        """Resident memory of the process, without its code: a fork maps that page by page, as it gets to it."""
         status_lines = Path(f"/proc/{self.cluster.pid(ONE)}/status").read_text().splitlines()
-        return next(int(line.split()[1]) // 1024 for line in status_lines if line.startswith("VmRSS:"))
+        return next(int(line.split()[1]) // 1024 for line in status_lines if line.startswith("RssAnon:"))
 
     def log(self) -> str:
         """What the node has printed."""
