@@ -27,6 +27,8 @@ LOADED_LATER = (
     "raftmq.amqp.port", "raftmq.console.pages", "raftmq.kafka.port", "raftmq.observe.pages", "raftmq.sqs.port",
     "raftmq.client.blocking", "tenacity",
 )  # fmt: skip
+LOADED_ANEW = ("raftmq.cli.output", "typer.rich_utils")
+"""They look at the terminal and the environment when they are imported."""
 MESSAGE_BYTES_MAX = 1 << 20
 _exit_codes: list[object] = []
 
@@ -38,7 +40,7 @@ def load() -> None:
     gc.disable()
     load_node()
     commands = [module.name for module in pkgutil.iter_modules(raftmq.cli.__path__, "raftmq.cli.")]
-    for name in (*LOADED_LATER, *(name for name in commands if not name.endswith((".sim", ".chaos")))):
+    for name in (*LOADED_LATER, *LOADED_ANEW, *(name for name in commands if not name.endswith((".sim", ".chaos")))):
         importlib.import_module(name)
     gc.freeze()
     gc.enable()
@@ -120,7 +122,8 @@ if __name__ == "__main__":
     load()
     try:
         if serve(socket.socket(fileno=int(sys.argv[1]))):
-            importlib.reload(sys.modules["raftmq.cli.output"])  # it looks at the terminal and the environment
+            for name in LOADED_ANEW:
+                importlib.reload(sys.modules[name])
             runpy.run_module("raftmq", run_name="__main__", alter_sys=True)
         sys.exit(0)
     except SystemExit as end:
