@@ -78,11 +78,12 @@ class Callers:
         """Raises Refusal and RaftmqError."""
         if signed is None:
             return connection.certified
-        claim, text = signed.claim, string_to_sign(signed.head, signed.claim, body)
+
+        def is_signed_by(secret: str) -> bool:
+            return self._keys.has_signed(secret, signed.claim, string_to_sign(signed.head, signed.claim, body))
+
         try:
-            return await self._calls.authenticator.by_access_key(
-                claim.key_id, connection.host, lambda secret: self._keys.has_signed(secret, claim, text)
-            )
+            return await self._calls.authenticator.by_access_key(signed.claim.key_id, connection.host, is_signed_by)
         except UnknownKey:
             raise _unknown_key() from None
         except Unauthenticated:

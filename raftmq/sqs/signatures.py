@@ -85,8 +85,10 @@ def claim_of(head: Head, now_s: float) -> Claim | None:
     _check_time(time, valid_s, now_s)
     if credential[3] != time[:8] or credential[4] not in ("sqs", "sns"):
         raise mismatch("The Credential must be scoped to the day of the request, and to the service sqs or sns.")
+    if len(signed := set(names.split(";"))) <= names.count(";"):
+        raise _incomplete("SignedHeaders names each header once.")  # else a short request takes long to check
     for name in ("host", "x-amz-target"):
-        if (name == "host" or name in head.headers) and name not in names.split(";"):
+        if (name == "host" or name in head.headers) and name not in signed:
             raise _incomplete(f"The header {name} must be signed.")
     if head.header("x-amz-content-sha256").startswith(("UNSIGNED", "STREAMING")):
         raise _incomplete("The body must be signed, as a whole.")

@@ -90,6 +90,13 @@ async def test_changes_through_different_nodes_at_once_are_all_kept(cluster: Loc
                 for one, (name, value) in changes
             ),
         )
+        await amazon.create_queue(QueueName="both")
+        crossing = [
+            one.subscribe(TopicArn=topic, Protocol="sqs", Endpoint=queue_arn("both"), Attributes={"FilterPolicy": text})
+            for one, text in ((amazon, '{"a": [1]}'), (other, '{"a": [2]}'))
+        ]
+        outcomes = await asyncio.gather(*crossing, return_exceptions=True)
+        assert sum(isinstance(outcome, ClientError) for outcome in outcomes) == 1, "one filter is not in force"
         await other.untag_resource(ResourceArn=topic, TagKeys=["3"])
     tags = (await amazon.list_tags_for_resource(ResourceArn=topic))["Tags"]
     assert sorted(tag["Key"] for tag in tags) == ["0", "1", "2"]
@@ -101,7 +108,7 @@ async def test_changes_through_different_nodes_at_once_are_all_kept(cluster: Loc
     )
     assert (await amazon.topic("shop"), await amazon.subscribed(topic, "work")) == (topic, subscription)
     told = (await amazon.get_topic_attributes(TopicArn=topic))["Attributes"]
-    assert (told["DisplayName"], told["SubscriptionsConfirmed"]) == ("Shop", "1")
+    assert (told["DisplayName"], told["SubscriptionsConfirmed"]) == ("Shop", "2")
 
 
 async def test_what_is_not_offered_or_not_there_is_refused_by_name(amazon: Amazon) -> None:

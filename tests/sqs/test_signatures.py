@@ -81,7 +81,8 @@ def test_host_operation_and_body_must_be_signed() -> None:
     without_host = with_header(head, "authorization", head.header("authorization").replace("host;", ""))
     added_target = with_header(signed(headers={}), "x-amz-target", "AmazonSQS.PurgeQueue")
     without_body = signed(headers={"X-Amz-Content-SHA256": "UNSIGNED-PAYLOAD"})
-    assert {verdict(one) for one in (without_host, added_target, without_body)} == {"IncompleteSignature"}
+    twice = with_header(head, "authorization", head.header("authorization").replace("host;", "host;host;"))
+    assert {verdict(one) for one in (without_host, added_target, without_body, twice)} == {"IncompleteSignature"}
     assert verdict(signed(headers={"X-Amz-Content-SHA256": "0" * 64})) == "wrong"
     assert verdict(signed(service="s3")) == "SignatureDoesNotMatch"
 

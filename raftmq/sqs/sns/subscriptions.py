@@ -1,7 +1,7 @@
 """The operations on subscriptions. One takes what a binding takes: to alter the exchange, and to write to the queue.
 
-A queue has one subscription to a topic. Should it have several bindings, as after two requests that crossed, the first
-one counts, and all end together.
+A queue has one subscription to a topic. Should it have several bindings, as other clients can make them, the first one
+counts, and all end together.
 """
 
 from __future__ import annotations
@@ -64,13 +64,22 @@ async def subscribe(call: Call, ask: Json) -> Json:
     topic = await topic_named(call, name)
     if not (queue := name_in_arn(fields.text(ask, "Endpoint"))):
         raise bad("SQS endpoint ARN")
-    if (present := next((binding for binding in topic.bindings if binding.topic == queue), None)) is None:
-        await _bind(call, topic, Binding(topic=queue, label=SubscriptionLabel().changed(given).label))
-    elif (label := subscription_label(present.label)[0]).changed(given) != label:
+    own = None
+    if _counting(topic, queue) is None:
+        await _bind(call, topic, own := Binding(topic=queue, label=SubscriptionLabel().changed(given).label))
+        topic = await topic_named(call, name)
+    if (present := _counting(topic, queue)) is None:
+        raise NotReady("the subscription has ended at once, or this node has yet to learn of it")
+    answer = {"SubscriptionArn": _told(call, name, queue)["SubscriptionArn"]}
+    if own is not None and own != present:  # another request came first
+        await _unbind(call, name, [own])
+    if (label := subscription_label(present.label)[0]).changed(given) != label:
         raise bad("Attributes: Subscription already exists with different attributes")
-    if queue not in call.parts.cluster.image.topics:
-        raise UnknownTopic("the queue was deleted meanwhile")
-    return {"SubscriptionArn": _told(call, name, queue)["SubscriptionArn"]}
+    return answer
+
+
+def _counting(topic: ExchangeRecord, queue: str) -> Binding | None:
+    return next((binding for binding in topic.bindings if binding.topic == queue), None)
 
 
 async def _bind(call: Call, topic: ExchangeRecord, binding: Binding) -> None:
@@ -81,7 +90,6 @@ async def _bind(call: Call, topic: ExchangeRecord, binding: Binding) -> None:
     if queue.is_fifo and not topic_label(topic.label).is_fifo:
         raise bad("Endpoint: a FIFO queue cannot be subscribed to a standard topic")
     await call.ask("Exchanges.Bind", request)
-    await call.catch_up()
 
 
 async def unsubscribe(call: Call, ask: Json) -> Json:
