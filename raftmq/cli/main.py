@@ -34,7 +34,7 @@ VERBS = {
     "apply": "Carry out just what a command with --dry-run has said, or nothing if things have changed since.",
     "quota": "Quotas of clients: set, list, delete.",
     "acl": "What users may do: allow, deny, revoke, grant, list, check.",
-    "user": "Users who sign in with a password: add, delete, list.",
+    "user": "Users, with passwords or access keys: add, delete, list.",
     "whoami": "Show as whom the cluster knows this command.",
     "cluster": "The cluster: its state, who leads, and who holds what.",
     "explain": "Why something is as it is: the cluster, a partition, a group, a node, a record.",

@@ -42,6 +42,13 @@ def _declared() -> Iterator[Row]:
         ("an unknown alternate", "UNKNOWN_EXCHANGE", "alternate_exchange", {"alternate_exchange": "nope"}),
         ("its own alternate", INVALID, "alternate_exchange", {"alternate_exchange": "new"}),
         ("a long label", INVALID, "label", {"label": "é" * 2_049}),
+        ("another label for none", "UNKNOWN_EXCHANGE", "name", {"replaced_label": ""}),
+        (
+            "a label that it has not",
+            "PRECONDITION_FAILED",
+            "replaced_label",
+            {"name": EXCHANGE, "replaced_label": "old", "label": "new"},
+        ),
         ("another of the name", "ALREADY_EXISTS", "name", {"name": EXCHANGE}),
     ):
         request: Any = exchanges_pb2.DeclareExchangeRequest
@@ -90,6 +97,8 @@ def _bound() -> Iterator[Row]:
         binding: Any = exchanges_pb2.Binding
         request = exchanges_pb2.BindRequest(exchange=exchange, binding=binding(**values))
         yield "Bind", what, reason, field, request
+    request = exchanges_pb2.BindRequest(exchange=EXCHANGE, binding=other, replaced=other)
+    yield "Bind", "in place of one that is not there", "UNKNOWN_BINDING", "replaced", request
 
 
 def _routed() -> Iterator[Row]:
