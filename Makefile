@@ -21,8 +21,11 @@ $(STAMP): pyproject.toml
 demo: $(STAMP) ## Three nodes, 336,776 real flights, one SIGKILL, a verdict
 	@$(BIN)/raftmq demo
 
-test: $(STAMP) ## Run all tests, but for those that take minutes
-	@$(BIN)/python -m pytest --numprocesses 2 --dist worksteal -m 'not slow'
+# Tests of real nodes wait half of their time, for elections and the like: it takes four at once to keep two cores busy.
+JOBS ?= 4
+
+test: $(STAMP) ## Run all tests, but for those that take minutes; JOBS at once
+	@$(BIN)/python -m pytest --numprocesses $(JOBS) --dist worksteal -m 'not slow'
 
 slow: $(STAMP) ## Run the others: clients in other languages, experiments, what bench does to nodes
 	@$(BIN)/python -m pytest -m slow
@@ -57,7 +60,8 @@ CHAOS ?= kill-leader kill-all pause-leader die-at-sync die-at-write die-at-move 
 	outlived-follower zombie-producer timed-out-sends wiped-directory metadata-churn not-idempotent \
 	queue-kill-leader queue-paused-worker queue-lost-workers queue-ordered queue-own-leases queue-effectively-once \
 	group-zombie group-lost-members group-coordinator-killed kafka-kill-leader \
-	amqp-kill-leader amqp-paused-node amqp-cut-off-node transactions-kill-leader newest-kill-leader
+	amqp-kill-leader amqp-paused-node amqp-cut-off-node sqs-kill-leader sqs-fifo-kill-leader \
+	transactions-kill-leader newest-kill-leader
 
 ALLOWED ?= UNAVAILABLE
 
