@@ -9,8 +9,8 @@ from tests.testkit.events import Events, P, final, send
 Q = "workers"
 
 
-def queue(*, attempts_max: int = 3, ordered: bool = False) -> Events:
-    return [{"t": 0, "f": "queue", "queue": Q, "attempts_max": attempts_max, "ordered": ordered}]
+def queue(*, attempts_max: int = 3, ordered: bool = False, **more: bool) -> Events:
+    return [{"t": 0, "f": "queue", "queue": Q, "attempts_max": attempts_max, "ordered": ordered, **more}]
 
 
 def scheduled(op: int, value: int, *, due: int, t: int, until: int, offset: int) -> Events:

@@ -210,6 +210,29 @@ def test_q7_what_is_parked_lets_the_next_one_pass() -> None:
     assert violations("queue-key-order", queue(ordered=True), *both, left(0, reason="LEASE_EXPIRED")) == 0
 
 
+def test_q7_a_run_may_go_back_but_not_behind_what_is_done() -> None:
+    runs, again = queue(ordered=True, key_runs=True), deliver(0, 2, t=120, attempt=2)
+    both = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=30, outcome="info"), deliver(1, 1, t=12)
+    assert violations("queue-key-order", runs, *both, again) == 0
+    assert violations("queue-key-order", runs, *both, say(3, "ack", 1, 1, t=13, until=14), again) == 1
+    assert violations("queue-key-order", runs, deliver(0, 1, t=10), deliver(1, 1, t=12)) == 1
+
+
+@pytest.mark.parametrize(("acked_at", "expected"), [(110, 1), (130, 1), (230, 0)])
+def test_q5_a_late_acknowledgement_counts_only_where_nobody_has_the_message(acked_at: int, expected: int) -> None:
+    twice = deliver(0, 1, t=10), deliver(0, 2, t=120, attempt=2, failures=1, by="w2")
+    parts = queue(late_acks=True), *twice, say(2, "ack", 0, 1, t=acked_at, until=acked_at + 5)
+    assert violations("queue-leases", *parts) == expected
+    assert [violations(f"queue-{name}", *parts) for name in ("tokens", "no-redelivery", "attempts")] == [0, 0, 0]
+
+
+@pytest.mark.parametrize(("alone", "next_at", "expected"), [(20, 35, 0), (20, 25, 1), (500, 300, 1)])
+def test_q5_a_lease_of_its_own_is_shorter_or_longer(alone: int, next_at: int, expected: int) -> None:
+    asked, answered = say(2, "extend", 0, 1, t=11, until=12, left=alone - 1)
+    parts = queue(), deliver(0, 1, t=10), [{**asked, "alone": alone}, answered], deliver(0, 2, t=next_at, attempt=2)
+    assert violations("queue-leases", *parts) == expected
+
+
 ONCE = "queue-effectively-once"
 HANDED = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, results=(20,))
 LOST = deliver(0, 1, t=10), say(2, "ack", 0, 1, t=11, until=12, outcome="info", results=(20,))

@@ -27,7 +27,7 @@ from raftmq.sqs.attributes import ACCOUNT, GROUP, first_settings
 BATCH_MAX = 10
 CONNECT_S, ANSWER_S = 2, 8
 WAIT_S = 1
-WORDS = (("delete", 85), ("longer", 3), ("shorter", 3), ("at once", 7), ("desert", 2))
+WORDS = {"delete": 85, "longer": 3, "shorter": 3, "at once": 7, "desert": 2}
 """What a worker does with a message, and how often of a hundred times."""
 REPEATED = 0.15
 """The share of batches that are sent to a FIFO queue once more, with other bodies."""
@@ -192,7 +192,7 @@ class _Worker(_Program):
     async def _work(self, messages: Sequence[_Message]) -> None:
         """Messages that take no time are deleted together."""
         done: list[tuple[_Message, int]] = []
-        words, weights = zip(*WORDS, strict=True)
+        words, weights = list(WORDS), list(WORDS.values())
         for position, message in enumerate(messages):
             word = "delete" if self.load.stopping.is_set() else self.rng.choices(words, weights)[0]
             goes_on = word == "delete" or await self._delete(done) or not self.plan.fifo
