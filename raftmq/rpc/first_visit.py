@@ -17,7 +17,7 @@ import structlog
 
 from raftmq.rpc.door import Door, MakeContext
 from raftmq.rpc.shared_port import PlainTextClients
-from raftmq.rpc.stream_listener import listening_sockets
+from raftmq.rpc.stream_listener import PortListener, listening_sockets
 from raftmq.tls.node import Security
 
 AGAIN_S = 1.0
@@ -34,6 +34,13 @@ class Server(Protocol):
         """Use a new TLS context for new connections."""
 
     async def close(self) -> None: ...
+
+
+class Accepting(PortListener):
+    """A `Server` whose connections are its site's to close."""
+
+    async def close(self) -> None:
+        self.stop()
 
 
 class Site(Protocol):

@@ -65,10 +65,6 @@ class PortListener:
             server.close()
         return servers
 
-    async def close(self) -> None:
-        """Accept no more connections; those that are open stay. Idempotent."""
-        self.stop()
-
 
 class StreamListener(PortListener):
     """`connected`: serves a connection. `limit`: bytes that are read ahead."""

@@ -18,7 +18,7 @@ from aiohttp import web
 from raftmq.access.audit import client_address
 from raftmq.errors import RaftmqError
 from raftmq.rpc.door import MakeContext
-from raftmq.rpc.stream_listener import PortListener
+from raftmq.rpc.first_visit import Accepting
 from raftmq.sqs import query
 from raftmq.sqs.call import REGION, Call
 from raftmq.sqs.callers import Callers, target_of
@@ -46,8 +46,8 @@ class SqsPort:
         self._connections = Connections(parts, self._answer, connections_max)
         self._callers = Callers(parts)
 
-    def server(self, tls: MakeContext | None) -> PortListener:
-        return PortListener(lambda: Connection(self._connections), tls, HANDSHAKE_S)
+    def server(self, tls: MakeContext | None) -> Accepting:
+        return Accepting(lambda: Connection(self._connections), tls, HANDSHAKE_S)
 
     async def close(self, grace_s: float) -> None:
         """Answer the requests under way; polls that wait, with no messages."""

@@ -11,13 +11,13 @@ import uvloop
 from structlog.testing import capture_logs
 
 from raftmq.rpc import first_visit
-from raftmq.rpc.first_visit import OnFirstVisit
+from raftmq.rpc.first_visit import Accepting, OnFirstVisit
 from raftmq.rpc.stream_listener import StreamListener
 
 HOST = "127.0.0.1"
 
 
-class Greeter(StreamListener):
+class Greeter(StreamListener, Accepting):
     def __init__(self) -> None:
         super().__init__(self._greet, None, 1)
 
