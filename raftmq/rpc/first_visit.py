@@ -17,7 +17,7 @@ import structlog
 
 from raftmq.rpc.door import Door, MakeContext
 from raftmq.rpc.shared_port import PlainTextClients
-from raftmq.rpc.stream_listener import PortListener, listening_sockets
+from raftmq.rpc.stream_listener import PortListener, listening_sockets, readable
 from raftmq.tls.node import Security
 
 AGAIN_S = 1.0
@@ -127,7 +127,7 @@ class OnFirstVisit:
 
     async def _wait(self) -> None:
         while True:
-            await self._knock()
+            await readable(*self._sockets)
             try:
                 await self._serve()
             except Exception as error:  # noqa: BLE001  one port that fails must cost neither the others nor the node
@@ -136,17 +136,6 @@ class OnFirstVisit:
                 await asyncio.sleep(AGAIN_S)
             else:
                 return self._let_go()
-
-    async def _knock(self) -> None:
-        """Return when a connection waits."""
-        loop, knocked = asyncio.get_running_loop(), asyncio.Event()
-        for listener in self._sockets:
-            loop.add_reader(listener.fileno(), knocked.set)
-        try:
-            await knocked.wait()
-        finally:
-            for listener in self._sockets:
-                loop.remove_reader(listener.fileno())
 
     async def _serve(self) -> None:
         server = self._server = await self._make()

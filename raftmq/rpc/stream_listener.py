@@ -98,6 +98,18 @@ async def listening_sockets(host: str, port: int) -> list[socket.socket]:
     return sockets
 
 
+async def readable(*sockets: socket.socket) -> None:
+    """Return when one of them has bytes, or a connection that waits."""
+    loop, event = asyncio.get_running_loop(), asyncio.Event()
+    for each in sockets:
+        loop.add_reader(each.fileno(), event.set)
+    try:
+        await event.wait()
+    finally:
+        for each in sockets:
+            loop.remove_reader(each.fileno())
+
+
 def _copy(listener: Any) -> socket.socket:
     """Of a socket, or of what an event loop shows of one."""
     return socket.socket(fileno=os.dup(listener.fileno()))

@@ -17,8 +17,7 @@ from typing import Any
 
 from hyperframe.frame import GoAwayFrame
 
-from raftmq.config import is_wildcard
-from raftmq.rpc.stream_listener import listen_everywhere
+from raftmq.rpc.stream_listener import listening_sockets, readable
 from raftmq.rpc.wire import serving
 from raftmq.rpc.wire.serving import Accepted
 from raftmq.tls.node import Security
@@ -46,7 +45,7 @@ class Port:
         """At ``host:port``, and return the port. Raises OSError, whose ``errno`` says why not."""
         host, _, port = address.rpartition(":")
         try:
-            self._listeners = await _listeners(host.strip("[]"), int(port))
+            self._listeners = await listening_sockets(host.strip("[]"), int(port))
         except OSError as error:  # a name that is not known yet is an address that is not there yet
             number = errno.EADDRNOTAVAIL if isinstance(error, socket.gaierror) else error.errno or errno.EADDRINUSE
             raise OSError(number, f"cannot listen on {address}: {os.strerror(number)}") from None
@@ -68,9 +67,8 @@ class Port:
         await _cancel(list(self._tasks))
 
     async def _accept(self, listener: socket.socket) -> None:
-        listener.setblocking(False)
         while True:
-            await _readable(listener)
+            await readable(listener)
             try:
                 arrival, (host, port, *_) = listener.accept()
             except (BlockingIOError, ConnectionError):
@@ -104,7 +102,7 @@ class Port:
         try:
             arrival.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             if (context := self._security.answering()) is not None:
-                await _readable(arrival)
+                await readable(arrival)
                 if arrival.recv(1, socket.MSG_PEEK) != _TLS_HANDSHAKE:
                     if not self._security.accepts_both:
                         raise ConnectionError("plain text is not accepted")
@@ -113,35 +111,6 @@ class Port:
             _turn_away(arrival, b"")
             raise
         await connection.loop.connect_accepted_socket(lambda: connection, arrival, ssl=context)
-
-
-async def _listeners(host: str, port: int) -> list[socket.socket]:
-    """At those addresses of `host` that this machine has."""
-    if is_wildcard(host):
-        return [listen_everywhere(port)]
-    found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    listeners: list[socket.socket] = []
-    for family, address in dict.fromkeys((info[0], info[4]) for info in found):
-        try:
-            listeners.append(socket.create_server((address[0], port, *address[2:]), family=family))
-            port = listeners[0].getsockname()[1]
-        except OSError as error:
-            if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
-                for listener in listeners:
-                    listener.close()
-                raise
-    if not listeners:
-        raise OSError(errno.EADDRNOTAVAIL, host)
-    return listeners
-
-
-async def _readable(sock: socket.socket) -> None:
-    loop, event = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(sock.fileno(), event.set)
-    try:
-        await event.wait()
-    finally:
-        loop.remove_reader(sock.fileno())
 
 
 def _turn_away(arrival: socket.socket, last_words: bytes) -> None:
