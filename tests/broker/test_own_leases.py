@@ -27,7 +27,7 @@ def test_a_message_is_leased_for_longer_or_shorter_than_the_others(queues: Queue
     queues.declare(lease_ms=4_000)
     queues.send(0, 1, 2, 3)
     longer, shorter, at_once, _ = queues.take()
-    for message, lease_ms in ((longer, 1_000), (longer, 20_000), (shorter, 2_000), (at_once, 0)):
+    for message, lease_ms in ((longer, 20_000), (shorter, 1_000), (shorter, 2_000), (at_once, 0)):
         answer = queues.settle_all("Extend", [message], lease=milliseconds(lease_ms), alone=True)
         assert max(0, lease_ms - 100) <= answer.lease.ToMilliseconds() <= lease_ms
     for expected in ([2], [1], [3], []):
