@@ -33,20 +33,18 @@ from raftmq.broker.identity import Identification
 from raftmq.broker.monitoring.activity import Usage
 from raftmq.broker.server import ClientServer
 from raftmq.config import ClusterConfig, NodeConfig
-from raftmq.console.pages import Console
 from raftmq.controller.disk_epochs import HistoryLost, lost_history, regain
 from raftmq.controller.formation import Formation, empty_answer, join, known_formation
 from raftmq.errors import NotReady
 from raftmq.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ReplicaId
 from raftmq.internal.v1 import peer_pb2
-from raftmq.kafka.port import KafkaPort
 from raftmq.metadata import features
 from raftmq.observe.logs import LogSink, logging_to
 from raftmq.observe.observed import NodeParts
-from raftmq.observe.pages import Pages
+from raftmq.observe.port import HttpPort
 from raftmq.ports import Channel, Frame, PeerInfo, SnapshotPart, StorageError, StorageExhausted, StorageRefused
 from raftmq.replica.driver import Driver, SystemClock
-from raftmq.replica.idle_memory import IdleMemory, trim_allocator
+from raftmq.replica.idle_memory import IdleMemory, trim_allocator, use_one_arena
 from raftmq.replica.resources import MemoryWatch, SpaceWatch, Watermark, measure, resident_bytes
 from raftmq.rpc.calls import accepts_connections, identify
 from raftmq.rpc.encryption import CutOff, check_encryption
@@ -66,7 +64,9 @@ from raftmq.version import __version__
 
 if TYPE_CHECKING:
     from raftmq.amqp.port import AmqpPort
-    from raftmq.sqs.port import SqsPort
+    from raftmq.kafka.port import KafkaPort
+    from raftmq.observe.pages import AddRoutes
+    from raftmq.sqs.door import SqsDoor
 
 _log = structlog.get_logger(__name__)
 
@@ -99,7 +99,7 @@ class Node:
         self._closers = AsyncExitStack()
         self._security: Security = PLAIN_TEXT
         self._plain_text = PlainTextClients()
-        self._ports: list[KafkaPort | AmqpPort | SqsPort] = []
+        self._ports: list[KafkaPort | AmqpPort | SqsDoor] = []
         """For clients of other protocols."""
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
 
@@ -119,7 +119,7 @@ class Node:
                 knows_by_certificate=cluster.knows_by_certificate,
             )
         security = observed.security = self._security
-        pages = Pages(observed, Console(observed).add_routes if config.serves_console else None, self._plain_text)
+        pages = HttpPort(observed, self._console if config.serves_console else None, self._plain_text)
         await pages.start()
         closers.push_async_callback(pages.close)
         if isinstance(security, NodeTls):
@@ -184,6 +184,8 @@ class Node:
         await server.start()
         closers.push_async_callback(server.stop, CLIENT_GRACE_S)
         if port is not None:
+            from raftmq.kafka.port import KafkaPort  # a node without the port does not pay for its code
+
             kafka = KafkaPort(
                 config, port, assembly.kafka_address, for_kafka, assembly.calls, assembly.view, assembly.coordinator,
                 self._counts, security, self._plain_text,
@@ -214,9 +216,9 @@ class Node:
 
     async def _serve_sqs(self, assembly: NodeCore, connections_max: int) -> None:
         """Also a node without the port carries out the move tasks of the queues that it leads."""
+        from raftmq.sqs.door import SqsDoor
         from raftmq.sqs.moves import Mover
         from raftmq.sqs.parts import Parts
-        from raftmq.sqs.port import SqsPort
 
         config = self._config
         parts = self._observed.sqs = Parts(config.cluster, assembly.view, assembly.calls, self._counts)
@@ -225,18 +227,23 @@ class Node:
         self._closers.callback(moving.cancel)
         if (port := config.entry.sqs_port) is not None:
             listen_at = config.entry.bind_host, port
-            await self._open(SqsPort(parts, listen_at, connections_max, self._security, self._plain_text))
+            await self._open(SqsDoor(parts, listen_at, connections_max, self._security, self._plain_text))
 
-    async def _open(self, port: KafkaPort | AmqpPort | SqsPort) -> None:
+    async def _open(self, port: KafkaPort | AmqpPort | SqsDoor) -> None:
         self._ports.append(port)
         await port.start()
         self._closers.push_async_callback(port.close, CLIENT_GRACE_S)
 
-    async def _renew_listeners(self, pages: Pages) -> None:
+    async def _renew_listeners(self, pages: HttpPort) -> None:
         """Take new certificates into use where gRPC does not do so by itself."""
         await pages.renew()
         for port in self._ports:
             await port.renew()
+
+    def _console(self) -> AddRoutes:
+        from raftmq.console.pages import Console
+
+        return Console(self._observed).add_routes
 
     def _waiting(self, reason: str) -> None:
         self._observed.waiting = reason
@@ -294,7 +301,7 @@ class Node:
         self._closers.callback(memory.stop)
         memory.start()
         tails = assembly.replicas.maintenance.tails
-        idle = IdleMemory(lambda: store.unflushed_bytes, store.flush, lambda: tails.total, tails.shrink, driver.fail)
+        idle = IdleMemory(lambda: store.memory_bytes, store.give_back, lambda: tails.total, tails.shrink, driver.fail)
         self._closers.push_async_callback(idle.stop)
         idle.start()
         return assembly
@@ -495,6 +502,7 @@ def run(cluster: ClusterConfig, node_id: NodeId) -> int:
         return EXIT_REFUSED
     config = cluster.node(node_id)
     os.umask(0o077)
+    use_one_arena()
     descriptors.raise_limit()
     with logging_to(sys.stderr.fileno(), node_id) as sink:
         _log.info("starting", version=__version__, pid=os.getpid(), data=str(config.data_directory))
