@@ -1,8 +1,9 @@
-"""Long lists in requests, taken up so that nobody waits for their end."""
+"""Long lists in requests, and crowds of requests, taken up so that nobody waits for their end."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Iterable
 from typing import TypeVar
 
@@ -20,3 +21,32 @@ async def in_turn(items: Iterable[T] | None) -> AsyncIterator[T]:
         if loop.time() > until:
             await asyncio.sleep(0)
             until = loop.time() + TURN_S
+
+
+class Turnstile:
+    """Lets `most` tasks go on in one pass of the event loop, and the others in later ones, in their order. Thousands
+    that came at once would keep a leader from its heartbeats until it is replaced."""
+
+    def __init__(self, most: int) -> None:
+        self._most = most
+        self._passed = 0
+        self._waiting: deque[asyncio.Future[None]] = deque()
+
+    async def turn(self) -> None:
+        loop = asyncio.get_running_loop()
+        if not self._passed:
+            loop.call_soon(self._next_pass)
+        if self._passed < self._most:
+            self._passed += 1
+        else:
+            self._waiting.append(waiter := loop.create_future())
+            await waiter
+
+    def _next_pass(self) -> None:
+        self._passed = 0
+        while self._waiting and self._passed < self._most:
+            if not (waiter := self._waiting.popleft()).done():
+                waiter.set_result(None)
+                self._passed += 1
+        if self._passed:
+            asyncio.get_running_loop().call_soon(self._next_pass)

@@ -169,6 +169,7 @@ class Connections:
         connection = request.protocol
         assert isinstance(connection, Connection)
         try:
+            await self.parts.turnstile.turn()
             response = await self._answer(request, connection)
             if self.parts.is_closing or not request.content.is_eof():
                 response.force_close()

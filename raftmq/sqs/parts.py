@@ -11,7 +11,10 @@ from raftmq.broker.view import MetadataView
 from raftmq.config import ClusterConfig
 from raftmq.exchanges import Router
 from raftmq.rpc.interceptor import CallCounts
+from raftmq.rpc.turns import Turnstile
 
+AT_ONCE = 32
+"""Requests that begin in one pass of the event loop."""
 EVENTS = ("sent", "duplicate", "received", "deleted", "deleted_too_late", "moved")
 """What can happen to a message, and is counted."""
 
@@ -26,6 +29,7 @@ class Parts:
         self.leaders = LeaderWatch(view.host)
         self.router = Router({})
         """Of the exchanges as they were when SNS last needed them."""
+        self.turnstile = Turnstile(AT_ONCE)
         self.connections = 0
         self.bytes_under_way = 0
         """Of requests that are read or answered, and of large answers that their clients have yet to take."""

@@ -16,13 +16,14 @@ from hashlib import sha256
 from typing import Any
 
 from raftmq import status
-from raftmq.broker.queues.receive import partition_of, release_unused
+from raftmq.broker.queues.receive import in_background, partition_of, release_unused
 from raftmq.errors import InvalidArgument, LeaseExpired, QueuePaused, RaftmqError, ShuttingDown, Unavailable
 from raftmq.sqs import fields, records
 from raftmq.sqs.attributes import ACCOUNT, GROUP, VISIBILITY_S_MAX, Queue, lease_ms_of
 from raftmq.sqs.call import CALL_MS, PAUSE_S, Call, only_group
 from raftmq.sqs.fields import ENTRIES_MAX, Json
 from raftmq.sqs.label import WAIT_S_MAX
+from raftmq.sqs.parts import Parts
 from raftmq.sqs.refusals import Refusal, invalid, missing, refusal_of, shown
 from raftmq.v1 import queue_pb2
 
@@ -65,8 +66,7 @@ async def receive_message(call: Call, ask: Json) -> Json:
 async def _poll(
     call: Call, queue: Queue, request: queue_pb2.ReceiveRequest, wait_s: int, *, gives_back: bool
 ) -> queue_pb2.ReceiveResponse:
-    """`gives_back`: where the client goes away or the node stops, the leader is asked what it had leased by then, and
-    that is given back: its answer may have been on the way. Not for a client that names its attempts, and asks again;
+    """`gives_back`: what was leased for a client that goes away. Not for one that names its attempts, and asks again;
     and for a poll of several partitions the broker does it."""
     parts = call.parts
     if parts.is_closing:
@@ -78,12 +78,24 @@ async def _poll(
                 return await _receive(call, queue, request, wait_s)
             except asyncio.CancelledError:
                 if gives_back:
-                    release_unused(parts.calls, request, None)
+                    _give_back(parts, queue, request)
                 raise
             finally:
                 parts.polls.discard(poll)
     except TimeoutError:
         return _NOTHING
+
+
+def _give_back(parts: Parts, queue: Queue, request: queue_pb2.ReceiveRequest) -> None:
+    """The leader takes back what a cancelled call was about to get. But its answer may have been on the way from
+    another node, or held up by a quota: so it is asked what the call has got, and that is released."""
+
+    async def in_turn() -> None:
+        await parts.turnstile.turn()
+        release_unused(parts.calls, request, None)
+
+    if parts.calls.quotas.active or not parts.view.host.leads(queue.topic.partitions[0].group):
+        in_background(in_turn)
 
 
 async def _receive(
