@@ -65,10 +65,6 @@ class PortListener:
             server.close()
         return servers
 
-    async def close(self) -> None:
-        """Accept no more connections; those that are open stay. Idempotent."""
-        self.stop()
-
 
 class StreamListener(PortListener):
     """`connected`: serves a connection. `limit`: bytes that are read ahead."""
@@ -100,6 +96,18 @@ async def listening_sockets(host: str, port: int) -> list[socket.socket]:
     finally:
         server.close()
     return sockets
+
+
+async def readable(*sockets: socket.socket) -> None:
+    """Return when one of them has bytes, or a connection that waits."""
+    loop, event = asyncio.get_running_loop(), asyncio.Event()
+    for each in sockets:
+        loop.add_reader(each.fileno(), event.set)
+    try:
+        await event.wait()
+    finally:
+        for each in sockets:
+            loop.remove_reader(each.fileno())
 
 
 def _copy(listener: Any) -> socket.socket:
