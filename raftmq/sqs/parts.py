@@ -35,7 +35,7 @@ class Parts:
         """Of requests that are read or answered, and of large answers that their clients have yet to take."""
         self.polls: set[asyncio.Timeout] = set()
         self.is_closing = False
-        self.requests: Counter[tuple[str, str]] = Counter()
+        self.requests: Counter[tuple[str, str]] = Counter({("SendMessage", "OK"): 0, ("ReceiveMessage", "OK"): 0})
         """By operation, and "OK" or the error's name."""
         self.messages = dict.fromkeys(EVENTS, 0)
 
