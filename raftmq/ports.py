@@ -406,6 +406,8 @@ class LeaderNotice:
     term: Term
     leader: NodeId
     in_sync: tuple[NodeId, ...]
+    sequence: int = 0
+    """Of two notices of one term the later has the higher one. 0: the leader's release does not count them."""
 
 
 @frozen

@@ -240,14 +240,16 @@ class LeaderTable:
             return
         members = tuple(leadership.in_sync.members(now))
         if leadership.announce(members):
-            notice = LeaderNotice(group.id, leadership.term, self._me, nodes_of(members))
+            notice = LeaderNotice(group.id, leadership.term, self._me, nodes_of(members), self.news + 1)
             self._untold[notice.group] = notice
             self.learn(notice)
 
     def learn(self, notice: LeaderNotice) -> None:
-        """Take a notice, unless a newer one is known."""
+        """Take a notice, unless a newer one is known. A term has one process as its leader, which numbers them."""
         known = self.known.get(notice.group)
-        if known is not None and (known.term > notice.term or (known.term == notice.term and not notice.in_sync)):
+        if known is not None and known.term > notice.term:
+            return
+        if known is not None and known.term == notice.term and (not notice.in_sync or known.sequence > notice.sequence):
             return
         self.known[notice.group] = notice
         self.news += 1

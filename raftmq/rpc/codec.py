@@ -101,7 +101,13 @@ def encode_frame(frame: Frame) -> list[Piece]:
         else:
             _encode_message(item, control.messages.add())
     for notice in frame.notices:
-        control.notices.add(group=notice.group, term=notice.term, leader_node=notice.leader, in_sync=notice.in_sync)
+        control.notices.add(
+            group=notice.group,
+            term=notice.term,
+            leader_node=notice.leader,
+            in_sync=notice.in_sync,
+            sequence=notice.sequence,
+        )
     if control.messages or control.notices:
         pieces.append(Piece(control.SerializeToString(), Lane.CONTROL))
     return pieces + data
@@ -313,7 +319,11 @@ def _decode_terms(wire: peer_pb2.LedSet) -> dict[GroupId, Term]:
 
 def _decode_notice(wire: peer_pb2.LeaderNotice) -> LeaderNotice:
     return LeaderNotice(
-        _group(wire.group), _term(wire.term), node_id(wire.leader_node), tuple(map(node_id, wire.in_sync))
+        _group(wire.group),
+        _term(wire.term),
+        node_id(wire.leader_node),
+        tuple(map(node_id, wire.in_sync)),
+        _number(wire.sequence, "sequence"),
     )
 
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from raftmq.ids import GroupId, NodeId, Term, Tick
-from raftmq.ports import LeaderNotice
+from raftmq.ports import Frame, LeaderNotice
 from raftmq.replica.leadership import Barriers, LeaderTable, ReplicaEvents
 from raftmq.replica.liveness import NodeHeartbeats
+from raftmq.rpc.codec import decode_frame, encode_frame, parse_frame
+from tests.rpc.nodes import replica
 
 GROUP = GroupId(7)
 
@@ -32,3 +36,13 @@ def test_an_older_notice_changes_nothing_and_one_without_an_in_sync_set_takes_no
     assert leading.known[GROUP] == notice(3, 2, 2)
     leading.learn(notice(4, 3))
     assert leading.known[GROUP] == notice(4, 3)
+
+
+def test_a_notice_that_comes_again_does_not_undo_a_later_one_of_its_term() -> None:
+    """Else a follower would believe for good that it is out of sync, and serve no reader."""
+    leading = LeaderTable(NodeId(1), Stopped(), NodeHeartbeats(lambda group: None), Barriers(), ReplicaEvents(), 100)
+    first, second = replace(notice(3, 2, 2, 3), sequence=7), replace(notice(3, 2, 1, 2, 3), sequence=8)
+    for each in (first, second, first):
+        (piece,) = encode_frame(Frame(notices=(each,)))
+        leading.learn(*decode_frame(parse_frame(piece.data), replica(2), replica(1)).frame.notices)
+    assert leading.known[GROUP] == second

@@ -280,9 +280,12 @@ class LeaderNotice(_message.Message):
     TERM_FIELD_NUMBER: _builtins.int
     LEADER_NODE_FIELD_NUMBER: _builtins.int
     IN_SYNC_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     term: _builtins.int
     leader_node: _builtins.int
+    sequence: _builtins.int
+    """Of two notices of one term the later has the higher one. 0: they are not counted."""
     @_builtins.property
     def in_sync(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
@@ -292,10 +295,11 @@ class LeaderNotice(_message.Message):
         term: _builtins.int = ...,
         leader_node: _builtins.int = ...,
         in_sync: _abc.Iterable[_builtins.int] | None = ...,
+        sequence: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "in_sync", b"in_sync", "leader_node", b"leader_node", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "in_sync", b"in_sync", "leader_node", b"leader_node", "sequence", b"sequence", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
