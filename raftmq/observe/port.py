@@ -1,5 +1,5 @@
 """The node's http port. It listens from before the node's disk is open until after it is closed, but its pages are
-loaded for its first visitor: aiohttp and Prometheus's library take 13 MB, and as long to import as a third of all else.
+loaded for its first visitor: aiohttp and Prometheus's library take 15 MB, and as long to import as a third of all else.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Listens for clients of Amazon SQS. What answers them is loaded when the first one comes: with aiohttp, it is 13 MB.
+"""Listens for clients of Amazon SQS. What answers them is loaded when the first one comes: aiohttp alone is over 10 MB.
 While the cluster accepts TLS and plain text, so does this port."""
 
 from __future__ import annotations

@@ -40,6 +40,7 @@ def among(modules: Iterable[str], packages: set[str]) -> set[str]:
 
 
 def test_commands_that_are_given_addresses_load_only_the_client() -> None:
+    """Newer versions of typer import pydantic by themselves, once they read a value."""
     verbs = ["topic", "produce", "consume", "queue", "group", "exchange", "publish"]
     script = f"import sys; from raftmq.cli.main import build; build({verbs}); print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
