@@ -42,8 +42,8 @@ class Connection(web.RequestHandler):
     def __init__(self, connections: Connections) -> None:
         super().__init__(
             connections.server, loop=asyncio.get_running_loop(), keepalive_timeout=IDLE_S, logger=_nobody,
-            access_log=_nobody, max_line_size=HEADER_BYTES_MAX, max_field_size=HEADER_BYTES_MAX, max_headers=HEADERS_MAX,
-            read_bufsize=SMALL_BYTES, auto_decompress=False,
+            access_log=_nobody, max_line_size=HEADER_BYTES_MAX, max_field_size=HEADER_BYTES_MAX,
+            max_headers=HEADERS_MAX, read_bufsize=SMALL_BYTES, auto_decompress=False,
         )  # fmt: skip
         self._connections = connections
         self._parts = connections.parts

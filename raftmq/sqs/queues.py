@@ -83,10 +83,12 @@ async def _create(call: Call, name: str, settings: QueueSettings, label: Label) 
 
 
 async def _adopt(call: Call, topic: TopicRecord, settings: QueueSettings, label: Label) -> None:
-    """A topic that was there becomes a queue. The group comes last, so that nobody finds half of one."""
+    """A topic that was there becomes a queue. The group comes last, so that nobody finds half of one. Of two
+    that try at once, one is told to ask again."""
     group = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
     call.expect("Queue.SetGroup", group)
-    await call.ask("Admin.AlterTopic", admin_pb2.AlterTopicRequest(name=topic.name, sqs_settings=label.text))
+    alter = admin_pb2.AlterTopicRequest(name=topic.name, sqs_settings=label.text, expected_version=topic.version)
+    await call.ask("Admin.AlterTopic", alter)
     await call.ask("Queue.SetGroup", group)
 
 
