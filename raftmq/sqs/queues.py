@@ -87,6 +87,14 @@ async def _adopt(call: Call, topic: TopicRecord, settings: QueueSettings, label:
     that try at once, one is told to ask again."""
     group = queue_pb2.SetGroupRequest(topic=topic.name, group=GROUP, settings=settings_to_proto(settings))
     call.expect("Queue.SetGroup", group)
+    window_ms, ids = topic.settings.message_id_window_ms, topic.settings.message_id_window_count
+    if settings.ordered_by_key and (window_ms, ids) != (DEDUPLICATION_MS, DEDUPLICATION_IDS):
+        # It is not changed unasked: the topic's other producers may count on the window that it has.
+        raise Refusal(
+            "InvalidParameterValue",
+            f"There is a topic of this name. To become a FIFO queue it has to remember ids as one does: give it "
+            f"message_id_window_ms={DEDUPLICATION_MS} and message_id_window_count={DEDUPLICATION_IDS} first.",
+        )
     alter = admin_pb2.AlterTopicRequest(name=topic.name, sqs_settings=label.text, expected_version=topic.version)
     await call.ask("Admin.AlterTopic", alter)
     await call.ask("Queue.SetGroup", group)

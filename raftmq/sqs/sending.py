@@ -161,9 +161,11 @@ async def append(call: Call, queue: Queue, messages: Sequence[Outgoing]) -> None
 
 def by_partition(queue: Queue, listed: Sequence[types_pb2.Record], ids: Sequence[str]) -> Mapping[int, Sequence[int]]:
     """The positions of the records for each partition. A queue has one, unless it was a topic before or has got more.
-    Then a key goes where all producers put it, and a record without one by its id, so that it always meets the same."""
+    Then a key goes where all producers put it, and a record without one by its id, so that it always meets the same.
+
+    A FIFO queue stays with its first partition: ids are remembered and groups are ordered in one alone."""
     count = len(queue.topic.partitions)
-    if count == 1:
+    if count == 1 or queue.is_fifo:
         return {0: range(len(listed))}
     found: dict[int, list[int]] = {}
     for position, (record, known_by) in enumerate(zip(listed, ids, strict=True)):

@@ -298,6 +298,17 @@ async def test_a_topic_becomes_a_queue_and_outlives_it(sqs: Speaker, client: raf
     assert sum(one.high_watermark - one.log_start_offset for one in await client.list_offsets(queue)) == 8
 
 
+async def test_a_topic_becomes_a_fifo_queue_only_as_one_that_deduplicates(sqs: Speaker, client: raftmq.Client) -> None:
+    """For five minutes, and across groups that other producers would spread over its partitions."""
+    await client.admin.create_topic("line.fifo", partitions=3)
+    assert await refused(sqs.create("line.fifo")) == "InvalidParameterValue"
+    await client.admin.alter_topic("line.fifo", message_id_window_ms=300_000, message_id_window_count=1_000_000)
+    queue = await sqs.create("line.fifo")
+    for group in "abcdef":
+        await sqs.send(queue, group, MessageGroupId=group, MessageDeduplicationId="once")
+    assert sum(one.high_watermark for one in await client.list_offsets(queue)) == 1
+
+
 # -- dead letters ------------------------------------------------------------------------------------------------------
 
 
