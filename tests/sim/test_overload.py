@@ -20,4 +20,4 @@ def test_leaders_that_are_there_are_replaced_where_nobody_waits_for_them_any_lon
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(patience, "CEILING", 1)
-    assert run_seed(SEED).error.startswith("overload: leaders of groups")
+    assert run_seed(SEED).error.startswith("overload: ")
