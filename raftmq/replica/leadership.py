@@ -160,8 +160,8 @@ class LeaderTable:
         self.led: dict[GroupId, Replica] = {}
         """Groups with a leadership here."""
         self.coordinated: dict[GroupId, Replica] = {}
-        self.on_coordinating: list[Callable[[], None]] = []
         """Those of them that are no partitions of users: of the controller, of consumer groups, of transactions."""
+        self.on_coordinating: list[Callable[[], None]] = []
         self.news = 0
         """Counts the notices that were taken."""
         self._vouched: dict[GroupId, frozenset[ReplicaId]] = {}

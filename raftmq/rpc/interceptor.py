@@ -229,7 +229,7 @@ def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
             # It has left in the middle of an answer: a cancellation that gRPC has yet to tell of.
             raise asyncio.CancelledError from None
         except Exception as error:  # noqa: BLE001  the edge of the process
-            refusal = _refusal(method, error, counts)
+            refusal = status_of(method, error, counts)
         else:
             counts.add(method, "OK")
             return response
@@ -242,7 +242,8 @@ def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
     return call
 
 
-def _refusal(method: str, error: Exception, counts: CallCounts) -> status.WireStatus:
+def status_of(method: str, error: Exception, counts: CallCounts) -> status.WireStatus:
+    """What a call that has raised `error` ends with. It is counted."""
     public = public_error(method, error)
     counts.add(method, public.reason)
     refusal = status.encode(public)

@@ -33,8 +33,7 @@ class PortListener:
 
     async def start(self, host: str, port: int) -> int:
         """Listen, and return the port. Raises OSError if the address is taken, or is no address of this machine."""
-        where = {"sock": listen_everywhere(port)} if is_wildcard(host) else {"host": host, "port": port}
-        self._servers = [await self._listen(**where)]
+        self._servers = [await self._listen(**_where(host, port))]
         taken: int = self._servers[0].sockets[0].getsockname()[1]
         return taken
 
@@ -84,8 +83,7 @@ class StreamListener(PortListener):
 
 async def listening_sockets(host: str, port: int) -> list[socket.socket]:
     """Listen where a `PortListener` would, and accept nothing. Raises OSError as its ``start`` does."""
-    where: dict[str, Any] = {"sock": listen_everywhere(port)} if is_wildcard(host) else {"host": host, "port": port}
-    server = await asyncio.get_running_loop().create_server(asyncio.Protocol, start_serving=False, **where)
+    server = await asyncio.get_running_loop().create_server(asyncio.Protocol, start_serving=False, **_where(host, port))
     try:
         with ExitStack() as on_failure:
             sockets = [on_failure.enter_context(_copy(bound)) for bound in server.sockets]
@@ -108,6 +106,11 @@ async def readable(*sockets: socket.socket) -> None:
     finally:
         for each in sockets:
             loop.remove_reader(each.fileno())
+
+
+def _where(host: str, port: int) -> dict[str, Any]:
+    """As ``create_server`` takes it. Raises OSError."""
+    return {"sock": listen_everywhere(port)} if is_wildcard(host) else {"host": host, "port": port}
 
 
 def _copy(listener: Any) -> socket.socket:

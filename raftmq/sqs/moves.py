@@ -19,7 +19,6 @@ import asyncio
 import base64
 import hmac
 import json
-import os
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -28,6 +27,7 @@ import structlog
 from raftmq.access.callers import NODE, Caller
 from raftmq.errors import PermissionDenied, RaftmqError
 from raftmq.metadata.image import MetadataImage
+from raftmq.metadata.maps import differences
 from raftmq.sqs import fields, records
 from raftmq.sqs.attributes import GROUP, Queue, name_in_arn, queue_in
 from raftmq.sqs.call import CALL_MS, Call, only_group
@@ -66,7 +66,7 @@ async def start_message_move_task(call: Call, ask: Json) -> Json:
     counts = await counts_of(call, source)
     ends = await call.ask("Broker.ListOffsets", broker_pb2.ListOffsetsRequest(topic=source.name), only_group(source))
     move = Move(
-        id=records.as_uuid(os.urandom(16).hex()), status="RUNNING", started_ms=call.parts.view.host.wall_ms(),
+        id=records.new_id(), status="RUNNING", started_ms=call.parts.view.host.wall_ms(),
         until=tuple(one.high_watermark for one in sorted(ends.partitions, key=lambda one: one.partition)),
         destination=destination, per_s=per_s, to_move=visible(counts), acked_before=_acked(counts),
     )  # fmt: skip
@@ -179,15 +179,17 @@ class Mover:
 
     async def run(self) -> None:
         """Follow the cluster's metadata and leaders, until cancelled."""
-        cluster, image, sources = self._parts.cluster, MetadataImage(), list[str]()
+        cluster, image, sources = self._parts.cluster, MetadataImage(), set[str]()
         async with asyncio.TaskGroup() as tasks:
             while True:
-                if cluster.image.topics is not image.topics:
-                    topics = cluster.image.topics
-                    sources = [name for name, topic in topics.items() if "RUNNING" in topic.settings.sqs_settings]
+                for old, new in differences(image.topics, cluster.image.topics):
+                    if old is not None:
+                        sources.discard(old.name)
+                    if new is not None and "RUNNING" in new.settings.sqs_settings:
+                        sources.add(new.name)
                 image = cluster.image
                 self._parts.leaders.look()
-                for name in sources:
+                for name in sorted(sources):
                     if (found := self._due(name)) is not None and (key := (name, found[1].id)) not in self._tasks:
                         self._tasks[key] = tasks.create_task(self._carry_out(*key), name="sqs-move")
                 with suppress(TimeoutError):  # a leader is known a moment before it leads

@@ -7,7 +7,6 @@ accepts TLS and plain text, so does this port.
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Callable
 from functools import partial
@@ -26,7 +25,7 @@ from raftmq.sqs.connections import HANDSHAKE_S, Connection, Connections
 from raftmq.sqs.fields import Json, json_object, text
 from raftmq.sqs.operations import OPERATIONS
 from raftmq.sqs.parts import Parts
-from raftmq.sqs.records import as_uuid
+from raftmq.sqs.records import new_id
 from raftmq.sqs.refusals import Refusal, refusal_of, shown
 from raftmq.sqs.sns import operations as sns
 
@@ -139,7 +138,7 @@ def _refusal(error: Exception) -> Refusal:
 def _response(said: Json, status: int = 200) -> web.Response:
     headers = {
         "Content-Type": "application/x-amz-json-1.0", "Server": "raftmq",
-        "x-amzn-RequestId": as_uuid(os.urandom(16).hex()),
+        "x-amzn-RequestId": new_id(),
     }  # fmt: skip
     return web.Response(body=_encode(said).encode(errors="replace"), status=status, headers=headers)
 
@@ -152,6 +151,6 @@ def _refused(refusal: Refusal) -> web.Response:
 
 def _in_xml(document: Callable[[str], bytes], status: int = 200) -> web.Response:
     """`document`: makes it with the request's id."""
-    request_id = as_uuid(os.urandom(16).hex())
+    request_id = new_id()
     headers = {"Content-Type": query.CONTENT_TYPE, "Server": "raftmq", "x-amzn-RequestId": request_id}
     return web.Response(body=document(request_id), status=status, headers=headers)

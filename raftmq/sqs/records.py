@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import re
 from collections.abc import Mapping, Sequence
 from hashlib import blake2b, md5
@@ -151,6 +152,11 @@ def _sized(data: bytes) -> bytes:
 def as_uuid(digits: str) -> str:
     """32 hexadecimal digits that look random, as a UUID of version 4."""
     return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-a{digits[17:20]}-{digits[20:32]}"
+
+
+def new_id() -> str:
+    """Of a message, a request or a task. The one thing here that is random."""
+    return as_uuid(os.urandom(16).hex())
 
 
 def origin_of(cluster_id: str, topic_id: int) -> bytes:

@@ -7,7 +7,6 @@ same MessageId. In a FIFO queue the deduplication ids are those of the records, 
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -127,7 +126,7 @@ def outgoing(call: Call, queue: Queue, ask: Json) -> Outgoing:
     elif once:
         raise invalid("MessageDeduplicationId", once, _NOT_FOR_THIS_TYPE)
     else:
-        message.answer["MessageId"] = known_by = records.as_uuid(os.urandom(16).hex())
+        message.answer["MessageId"] = known_by = records.new_id()
         record.headers.add(name=records.ID, value=known_by.encode())
     if delay_s := queue.label.delay_s if delay_s is None else delay_s:
         record.deliver_at_ms = call.parts.view.host.wall_ms() + delay_s * 1000

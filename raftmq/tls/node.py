@@ -39,8 +39,9 @@ def _read(files: NodeFiles) -> Pems:
     return Pems(read(files.roots), read(files.certificate), read(files.key))
 
 
-def _check(pems: Pems, files: NodeFiles) -> Certificate:
-    """The own certificate of a node whose `files` hold `pems`. Raises CertificateError where it could not use them."""
+def _check(pems: Pems, files: NodeFiles) -> tuple[Certificate, _BetweenNodes]:
+    """The own certificate and the contexts of a node whose `files` hold `pems`. Raises CertificateError where it could
+    not use them."""
     from raftmq.tls.certificates import check_pair, parse_all  # slow to import, and not needed in plain text
 
     parse_all(pems.roots, files.roots)
@@ -50,7 +51,7 @@ def _check(pems: Pems, files: NodeFiles) -> Certificate:
             f"the certificate in {files.certificate} may not be used for listening and dialling, and a node does both: "
             "it needs the extended key usages serverAuth and clientAuth"
         )
-    return own
+    return own, _between_nodes(pems, files)
 
 
 def _authorities(pems: Pems) -> str:
@@ -89,15 +90,13 @@ def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
 def read_files(files: NodeFiles) -> tuple[Pems, Certificate]:
     """What is there, and the node's own certificate. Raises CertificateError where a node could not use it."""
     pems = _read(files)
-    own = _check(pems, files)
-    _between_nodes(pems, files)
+    own, _ = _check(pems, files)
     return pems, own
 
 
 class PlainText:
     """In place of `NodeTls` where a cluster has no certificates: nothing is encrypted, and callers are believed."""
 
-    version = 0
     accepts_both = False
 
     async def toward(self, address: str) -> Security:
@@ -156,8 +155,7 @@ class NodeTls:
         self._cluster = cluster
         self._any_node = re.compile(re.escape(any_node_name(cluster)).replace("node", r"node(-\d+)?", 1))
         self._pems = _read(files)
-        self.certificate = _check(self._pems, files)
-        self._between_nodes = _between_nodes(self._pems, files)
+        self.certificate, self._between_nodes = _check(self._pems, files)
         if self.name not in [name.lower() for name in self.certificate.names]:
             raise CertificateError(
                 f"the certificate in {files.certificate} is not that of node {node}: it has to stand for "
@@ -281,8 +279,7 @@ class NodeTls:
             pems = _read(self._files)
             if pems == self._pems:
                 return False
-            certificate = _check(pems, self._files)
-            self._between_nodes = _between_nodes(pems, self._files)
+            certificate, self._between_nodes = _check(pems, self._files)
         except CertificateError as error:
             self._report(error)
             return False

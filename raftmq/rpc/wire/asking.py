@@ -138,10 +138,11 @@ class Asking(Call):
 
     def on_refusal(self, error: RaftmqError) -> None:
         self.cancel()
-        self.on_failure("INTERNAL", f"the answer cannot be read: {error}")
+        self.status = WireStatus("INTERNAL", f"the answer cannot be read: {error}", ())
+        self._tell()
 
-    def on_failure(self, code: str, reason: str) -> None:
-        self.status = WireStatus(code, reason, ())
+    def on_failure(self, reason: str) -> None:
+        self.status = WireStatus("UNAVAILABLE", reason, ())
         self._tell()
 
     def _tell(self) -> None:

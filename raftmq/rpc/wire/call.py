@@ -71,8 +71,8 @@ class Call:
         """What the other side sends cannot be read on. The call has to be ended."""
         raise NotImplementedError
 
-    def on_failure(self, code: str, reason: str) -> None:
-        """It is over, without a status. `code`: the one of gRPC's that comes nearest."""
+    def on_failure(self, reason: str) -> None:
+        """It is over, without a status."""
 
     def on_room(self) -> None:
         """What had to wait has left."""
@@ -211,10 +211,10 @@ class Call:
                 self.connection.reset(self.number, code)
             self._forget()
 
-    def fail(self, code: str, reason: str) -> None:
+    def fail(self, reason: str) -> None:
         if self.is_open:
             self._forget()
-            self.on_failure(code, reason)
+            self.on_failure(reason)
 
     def _forget(self) -> None:
         connection = self.connection

@@ -167,7 +167,7 @@ class Connection(asyncio.Protocol):
         if self._transport is not None:
             self.loop.call_soon(self._transport.abort)  # uvloop writes at the end of its pass
         for call in list(self.calls.values()):
-            call.fail("UNAVAILABLE", reason)
+            call.fail(reason)
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None
@@ -287,7 +287,7 @@ class Connection(asyncio.Protocol):
             self._on_credit(frame.stream_id, frame.window_increment)
         elif isinstance(frame, frames.RstStreamFrame):
             if (call := self.calls.get(frame.stream_id)) is not None:
-                call.fail("UNAVAILABLE", f"the other side has reset the call, with code {frame.error_code}")
+                call.fail(f"the other side has reset the call, with code {frame.error_code}")
         elif isinstance(frame, frames.SettingsFrame):
             if "ACK" not in frame.flags:
                 self._on_settings(frame.settings)
@@ -344,5 +344,5 @@ class Connection(asyncio.Protocol):
     def _on_go_away(self, last_call: int) -> None:
         if self._dials:
             for call in [call for number, call in self.calls.items() if number > last_call]:
-                call.fail("UNAVAILABLE", "the other side takes no more calls")
+                call.fail("the other side takes no more calls")
         self.retire()

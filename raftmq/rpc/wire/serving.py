@@ -8,10 +8,9 @@ from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
-from raftmq import status
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError
 from raftmq.frozen import frozen
-from raftmq.rpc.interceptor import CallCounts, forget_frames, public_error
+from raftmq.rpc.interceptor import CallCounts, status_of
 from raftmq.rpc.wire import headers
 from raftmq.rpc.wire.call import Call
 from raftmq.rpc.wire.connection import CALLS_MAX, REFUSED_STREAM, Connection, Pings, Violation
@@ -72,7 +71,7 @@ class Answering(Call):
     def on_refusal(self, error: RaftmqError) -> None:
         self.finish(error)
 
-    def on_failure(self, code: str, reason: str) -> None:
+    def on_failure(self, reason: str) -> None:
         self.arrived()
 
     def begin(self, metadata: bytes = b"") -> None:
@@ -90,12 +89,11 @@ class Answering(Call):
         self.arrived()
         if not self.is_open:
             return
-        reason, trailers = "OK", headers.OK
-        if error is not None:
-            public = public_error(self._method, error)
-            reason, trailers = public.reason, headers.trailers(status.encode(public))
-            forget_frames(error)
-        self._counts.add(self._method, reason)
+        if error is None:
+            self._counts.add(self._method, "OK")
+            trailers = headers.OK
+        else:
+            trailers = headers.trailers(status_of(self._method, error, self._counts))
         self.end(trailers if self._has_begun else headers.RESPONSE + trailers)
 
 
@@ -133,7 +131,7 @@ class Request(Answering):
             self.cancel()
             self._task.cancel()
 
-    def on_failure(self, code: str, reason: str) -> None:
+    def on_failure(self, reason: str) -> None:
         self.arrived()
         if self._task is not None:
             self._task.cancel()

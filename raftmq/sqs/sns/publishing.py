@@ -8,7 +8,6 @@ exchange, the right to publish is enough: whoever has subscribed a queue was all
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
@@ -90,7 +89,7 @@ async def _topic(call: Call, name: str) -> ExchangeRecord:
 
 
 def _message(topic: ExchangeRecord, ask: Json) -> Message:
-    return message_of(ask, topic_label(topic.label), records.as_uuid(os.urandom(16).hex()), time.time_ns())
+    return message_of(ask, topic_label(topic.label), records.new_id(), time.time_ns())
 
 
 async def _send(call: Call, topic: ExchangeRecord, messages: Sequence[Message]) -> None:
