@@ -25,6 +25,8 @@ OPTIONS = (
     "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
     "--disable-component-update", "--disable-sync", "--disable-extensions", "--disable-default-apps",
     "--disable-dev-shm-usage", "--remote-debugging-port=0",
+    # Whoever connects waits for every page that is open, and the browser's own first one may never be ready.
+    "--no-startup-window",
 )  # fmt: skip
 PATIENCE_MS = 90_000
 
@@ -63,7 +65,7 @@ async def window(chromium: str, address: str) -> AsyncIterator[Page]:
     """Of 1440 by 900. A script that fails, that the page's own rules forbid, or a request to anybody else fails the
     test. Closed clusters of tests have an authority of their own, which the browser does not know."""
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.connect_over_cdp(chromium)
+        browser = await playwright.chromium.connect_over_cdp(chromium, timeout=PATIENCE_MS)
         page = await browser.new_page(
             base_url=address, ignore_https_errors=True, viewport={"width": 1440, "height": 900}
         )

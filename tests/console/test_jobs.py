@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
-from playwright.async_api import Page, expect
+from playwright.async_api import Page, async_playwright, expect
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
@@ -14,7 +14,7 @@ from raftmq.errors import TransactionAborted
 from raftmq.ids import NodeId
 from raftmq.testkit import launcher
 from tests.console.api import Api
-from tests.console.conftest import window
+from tests.console.conftest import PATIENCE_MS, window
 from tests.console.visitor import HOSTILE, Visitor
 from tests.integration.clusters import end
 from tests.integration.test_logins import PASSWORD, Home, home
@@ -22,6 +22,13 @@ from tests.integration.test_logins import PASSWORD, Home, home
 __all__ = ["home"]
 
 pytestmark = pytest.mark.integration
+
+
+async def test_the_browser_has_no_page_of_its_own(chromium: str) -> None:
+    """Every other test would wait for it."""
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.connect_over_cdp(chromium, timeout=PATIENCE_MS)
+        assert [page.url for context in browser.contexts for page in context.pages if "127.0.0.1" not in page.url] == []
 
 
 async def test_topics_and_records(page: Page) -> None:
