@@ -337,7 +337,7 @@ class PartitionFetcher:
                 outcome=Outcome.NOT_APPLIED,
             )
         columns = decode_columns(header, stored.records)
-        offsets = [stored.base_offset + delta for delta in columns.offset_deltas]
+        offsets = columns.offsets(stored.base_offset)
         next_offset = stored.base_offset + header.count
         if offsets:
             next_offset = max(next_offset, offsets[-1] + 1)

@@ -81,13 +81,14 @@ class MessageHandler:
         the function does."""
         stopping = asyncio.create_task((stop or asyncio.Event()).wait())
         stopping.add_done_callback(self._stop)
+        start = asyncio.get_running_loop().create_task
         try:
             while not (self._is_stopping or self._source.is_over):
                 free = self._concurrency - self._working
                 messages = self._source.take(free) if free else []
                 for message in messages:
-                    self._tasks[message] = asyncio.create_task(self._work_on(message))
-                    self._working += 1
+                    self._tasks[message] = start(self._work_on(message))
+                self._working += len(messages)
                 if not messages:
                     await self._wait(free)
                 if self._exit is not None:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from raftmq.client.settling import TOKENS_MAX, SettleKind, Settler, SettleResult
@@ -98,10 +98,10 @@ class Leases:
         self._has_warned = False
         self._is_closed = False
 
-    def hold(self, delivery: Delivery) -> None:
-        """Extend the lease of a message from now on."""
-        self._held[delivery] = None
-        self._schedule(delivery.lease.due)
+    def hold(self, deliveries: Iterable[Delivery], lease: Lease) -> None:
+        """Extend `lease`, which these messages share, from now on."""
+        self._held.update(dict.fromkeys(deliveries))
+        self._schedule(lease.due)
 
     def watch(self, delivery: Delivery) -> None:
         """The lease of a message is another one now: look at it when it is to be extended, or has ended."""
@@ -116,7 +116,8 @@ class Leases:
 
     def forget(self, delivery: Delivery) -> None:
         """The message is settled, or another process will settle it."""
-        self.make_room(delivery)
+        if delivery.takes_room:
+            self.make_room(delivery)
         self._held.pop(delivery, None)
 
     def abandon(self, delivery: Delivery) -> bool:

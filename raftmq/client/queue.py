@@ -111,10 +111,9 @@ class QueueWorker:
         """The next message; waits without a limit."""
         self._opened.check()
         self._demand.ask(self._loop.time())
-        if (message := self._next()) is None:
-            message = await self._wait_for_next()
-        self._give([message])
-        return message
+        messages = self._next(1) or await self._wait_for_next()
+        self._give(messages)
+        return messages[0]
 
     def _give(self, messages: Sequence[QueueMessage]) -> None:
         """The program gets `messages` now."""
@@ -125,12 +124,12 @@ class QueueWorker:
         self._wake()
         self._schedule_idle_check()
 
-    async def _wait_for_next(self) -> QueueMessage:
+    async def _wait_for_next(self) -> list[QueueMessage]:
         """Wait for the next message. Raises StopAsyncIteration once the worker closes."""
         self._demand.asking += 1
         self._wake()
         try:
-            while (message := self._next()) is None:
+            while not (messages := self._next(1)):
                 if self._error is not None:
                     raise self._error
                 if self._is_closing:
@@ -142,17 +141,23 @@ class QueueWorker:
             raise
         finally:
             self._demand.asking -= 1
-        return message
+        return messages
 
-    def _next(self) -> QueueMessage | None:
-        """The next message whose lease surely lasts. Other workers may have the others by now. They are released, as
+    def _next(self, most: int) -> list[QueueMessage]:
+        """The next messages whose leases surely last. Other workers may have the others by now. They are released, as
         their lease may last all the same: extended for another message, or by the broker's clock."""
-        while self._ready:
-            message = self._ready.popleft()
-            if message.lease_left_ms > 0 and not (message._key_run and message._key_run.is_broken):
-                return message
-            self._release([message])
-        return None
+        found: list[QueueMessage] = []
+        ready, lease, lasts = self._ready, None, False
+        while ready and len(found) < most:
+            message = ready.popleft()
+            if message.delivery.lease is not lease:
+                lease = message.delivery.lease
+                lasts = lease.left_ms > 0
+            if lasts and not (message._key_run and message._key_run.is_broken):
+                found.append(message)
+            else:
+                self._release([message])
+        return found
 
     def _offer(self, message: QueueMessage) -> None:
         """The turn of a message has come that waited for another of its key."""
@@ -400,13 +405,15 @@ class QueueWorker:
         return len(messages)
 
     def _add(self, messages: Sequence[QueueMessage]) -> Sequence[QueueMessage]:
-        """Add messages to those of this worker. Returns the surplus, which the program will not need soon."""
+        """Add the messages of an answer to this worker's. Returns the surplus, which the program will not need soon."""
+        if not messages:
+            return messages
         fitting = self._room if self._demand.is_ahead else self._wanted()
         kept = messages if self._is_closing else messages[: max(0, fitting)]
         self._room -= len(messages)
-        for message in messages:
-            self._leases.hold(message.delivery)
-            self._lease_s = max(self._lease_s, message.delivery.lease.length_ms / 1000)
+        lease = messages[0].delivery.lease
+        self._leases.hold([message.delivery for message in messages], lease)
+        self._lease_s = max(self._lease_s, lease.length_ms / 1000)
         self._ready.extend(kept if self._settings.key_run_max == 1 else first_of_keys(self, kept))
         if kept:
             self._changed.set()
@@ -514,10 +521,7 @@ class MessageSource:
     def take(self, free: int) -> list[QueueMessage]:
         """Messages that are here, at most `free`. Raises the worker's error where there are none."""
         worker = self._worker
-        messages: list[QueueMessage] = []
-        while len(messages) < free and (message := worker._next()) is not None:
-            messages.append(message)
-        if messages:
+        if messages := worker._next(free):
             worker._give(messages)
         elif worker._error is not None:
             raise worker._error

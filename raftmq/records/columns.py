@@ -35,6 +35,11 @@ class Columns(NamedTuple):
     timestamps_ms: Iterable[int | None]
     """None: the producer set none."""
 
+    def offsets(self, base: int) -> Sequence[int]:
+        """Those of the records, if the batch has the offset `base`."""
+        deltas = self.offset_deltas
+        return range(base, base + len(deltas)) if isinstance(deltas, range) else [base + delta for delta in deltas]
+
 
 def decode_columns(header: types_pb2.BatchHeader, payload: bytes) -> Columns:
     """The records of a batch, in order. Raises as ``open_records``."""

@@ -197,7 +197,7 @@ async def _hold_late_messages() -> None:
     leases = Leases(lambda partition: cast("Any", None), lambda: None, LEASE_MS)
     late = Lease(LEASE_MS, asyncio.get_running_loop().time() - LEASE_MS)
     for offset in range(2):
-        leases.hold(Delivery("orders", 0, offset, b"", late))
+        leases.hold([Delivery("orders", 0, offset, b"", late)], late)
     await leases.close()
 
 
