@@ -19,6 +19,7 @@ from raftmq.amqp.parts import CALL_MS, PAUSE_S, Parts
 from raftmq.amqp.queues import is_made_up
 from raftmq.broker.authorizer import full_name
 from raftmq.broker.deadlines import CallContext
+from raftmq.broker.quotas import client_at
 from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated
 from raftmq.v1 import admin_pb2, broker_pb2, exchanges_pb2, queue_pb2
 
@@ -167,7 +168,7 @@ class Session:
 
     @property
     def _payer(self) -> str:
-        return self.caller.name or f"@{self.host}"
+        return self.caller.name or client_at(self.host)
 
     async def pay_for_publish(self, size: int) -> None:
         """Return when the client's quota allows a message of `size` bytes."""

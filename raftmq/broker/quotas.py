@@ -83,7 +83,7 @@ class Quotas:
         """Clients that were refused or delayed: when last, and the quota's name."""
         self._cluster = cluster
         self._now = now
-        self._buckets: OrderedDict[str, dict[str, Bucket]] = OrderedDict()
+        self._buckets: OrderedDict[str, tuple[ClientQuotaSet, dict[str, Bucket]]] = OrderedDict()
 
     @property
     def active(self) -> bool:
@@ -161,7 +161,7 @@ class Quotas:
         quota = self._quota_of(client)
         if quota is None or method.startswith(FREE):
             return "", 0.0
-        now, share, buckets = self._now(), self._share(), self._buckets_of(client)
+        now, share, buckets = self._now(), self._share(), self._buckets_of(client, quota)
         worst = ("", 0.0)
         for name in names:
             rate = getattr(quota, name) * share
@@ -173,9 +173,9 @@ class Quotas:
     def _charge(self, client: str, name: str, amount: int) -> None:
         quota = self._quota_of(client)
         rate = 0.0 if quota is None else getattr(quota, name) * self._share()
-        if not rate:
+        if quota is None or not rate:
             return
-        buckets = self._buckets_of(client)
+        buckets = self._buckets_of(client, quota)
         bucket = buckets.get(name)
         if bucket is None:
             bucket = buckets[name] = Bucket(rate, self._now())
@@ -183,21 +183,21 @@ class Quotas:
 
     def _quota_of(self, client: str) -> ClientQuotaSet | None:
         quotas = self._cluster.image.quotas
-        return quotas.get(client) or quotas.get(DEFAULT)
+        return quotas.get(client) or next(filter(None, map(quotas.get, (*_other_names(client), DEFAULT))), None)
 
     def _share(self) -> float:
         nodes = self._cluster.image.nodes.values()
         return 1 / max(1, sum(not node.fenced for node in nodes))
 
-    def _buckets_of(self, client: str) -> dict[str, Bucket]:
-        buckets = self._buckets.get(client)
-        if buckets is None:
-            buckets = self._buckets[client] = {}
-            if len(self._buckets) > CLIENTS_MAX:
-                self._buckets.popitem(last=False)
-        else:
-            self._buckets.move_to_end(client)
-        return buckets
+    def _buckets_of(self, client: str, quota: ClientQuotaSet) -> dict[str, Bucket]:
+        """A debt ends with the quota under which it was made: one that is set, even the same again, begins anew."""
+        known = self._buckets.get(client)
+        if known is None or known[0] is not quota:
+            known = self._buckets[client] = quota, {}
+        self._buckets.move_to_end(client)
+        if len(self._buckets) > CLIENTS_MAX:
+            self._buckets.popitem(last=False)
+        return known[1]
 
 
 class Allowance:
@@ -241,6 +241,20 @@ def client_of(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> 
                 )
             return value
     return f"@{peer.rpartition(':')[0] or peer}"
+
+
+def client_at(host: str) -> str:
+    """What ``client_of`` calls a nameless client at this address: it has the same quota at every port."""
+    host = host.removeprefix("::ffff:")
+    return f"@ipv6:%5B{host}%5D" if ":" in host else f"@ipv4:{host}"
+
+
+def _other_names(client: str) -> tuple[str, ...]:
+    """Under which a quota for the address of `client` may be stored, too: some ports have called it so."""
+    if not client.startswith(("@ipv4:", "@ipv6:")):
+        return ()
+    host = client[len("@ipv4:") :].removeprefix("%5B").removesuffix("%5D")
+    return f"@{host}", f"@ipv4:{host}"
 
 
 def _asked_of_request(method: str) -> tuple[str, ...]:

@@ -336,7 +336,7 @@ class Admin(RuleAdmin):
         """Limit what a client may do in a second, over all nodes; each node allows its share. 0: no limit.
 
         client_id: as in `connect`; "": each client that has no quota of its own; "@ipv4:10.0.0.7": clients at that
-        address that set no client id.
+        address that set no client id, whatever protocol they speak.
 
         The quota applies when this returns, or a moment later on nodes whose metadata is behind. A request beyond the
         quota fails with QuotaExceeded, which says when to try again; this client's producers and consumers wait.

@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from raftmq.broker import CallDispatcher
 from raftmq.broker.authorizer import full_name
 from raftmq.broker.deadlines import CallContext
+from raftmq.broker.quotas import client_at
 from raftmq.errors import InvalidArgument, MessageTooLarge, NotReady, PermissionDenied, RaftmqError, Unimplemented
 from raftmq.observe.http import BODY_BYTES_MAX, read_body
 from raftmq.observe.observed import NodeParts
@@ -85,7 +86,7 @@ class Gateway:
         caller = await caller_of(request, self._observed)
         if not calls.admits(caller):
             calls.check(full, None, caller)
-        payer = caller.name or f"@ipv4:{request.remote}"
+        payer = caller.name or client_at(request.remote or "")
         with Share(calls.budget, request.content_length or 0) as share:
             body = await read_body(request, BODY_BYTES_MAX, share.take)
             message = await self._parsed(body, method.request_class())

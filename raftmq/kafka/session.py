@@ -13,6 +13,7 @@ from raftmq.access.rules import Resource
 from raftmq.broker.authorizer import full_name
 from raftmq.broker.deadlines import CallContext
 from raftmq.broker.dispatcher import CallDispatcher
+from raftmq.broker.quotas import client_at
 from raftmq.metadata.quota import is_client_id
 from raftmq.rpc.interceptor import CallCounts
 
@@ -88,4 +89,4 @@ class Session:
         """Whose quota a call uses: the user's, else that of the client id, else that of the address."""
         if self.caller.name:
             return self.caller.name
-        return self.client_id if is_client_id(self.client_id) else f"@ipv4:{self.host}"
+        return self.client_id if is_client_id(self.client_id) else client_at(self.host)

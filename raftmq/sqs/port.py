@@ -15,6 +15,7 @@ import structlog
 from aiohttp import web
 
 from raftmq.access.audit import client_address
+from raftmq.broker.quotas import client_at
 from raftmq.errors import RaftmqError
 from raftmq.rpc.door import MakeContext
 from raftmq.rpc.first_visit import Accepting
@@ -70,7 +71,7 @@ class SqsPort:
             del body
             if name == "ReceiveMessage":
                 connection.expect_room(0)
-            call = Call(self._parts, caller, caller.name or f"@{connection.host}", *_place(request))
+            call = Call(self._parts, caller, caller.name or client_at(connection.host), *_place(request))
             answer = (sns.OPERATIONS if service is query.SNS else OPERATIONS)[name](call, ask)
             result = await (self._callers.while_known(signed, answer) if name == "ReceiveMessage" else answer)
             response = _response(result) if service is None else _in_xml(partial(query.answer, service, name, result))

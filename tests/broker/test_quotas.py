@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from raftmq import status
 from raftmq.broker import quotas as quotas_module
-from raftmq.broker.quotas import Bucket, Quotas, client_of
+from raftmq.broker.quotas import Bucket, Quotas, client_at, client_of
 from raftmq.controller.controller import Controller
 from raftmq.errors import InvalidArgument, Outcome, QuotaExceeded
 from raftmq.ids import GroupId
@@ -115,6 +115,17 @@ def test_quotas_of_their_own_come_before_the_default_and_hold_at_once() -> None:
     assert not setting.quotas.active
 
 
+def test_a_debt_ends_with_its_quota() -> None:
+    quota = ClientQuotaSet("app", produce_bytes_per_s=3_000)
+    setting = Setting(quota)
+    setting.quotas.admit("app", PRODUCE, 1_000_000)
+    setting.set(quota, ClientQuotaSet("other", requests_per_s=3))
+    setting.refused("app", PRODUCE)
+    setting.set()
+    setting.set(replace(quota))
+    setting.quotas.admit("app", PRODUCE, 10)
+
+
 def test_whoever_sets_quotas_cannot_be_locked_out() -> None:
     setting = Setting(ClientQuotaSet(DEFAULT, requests_per_s=1))
     for _ in range(10):
@@ -136,6 +147,8 @@ def test_who_calls() -> None:
     assert client_of((("raftmq-client-id", "app"),), "ipv4:10.0.0.7:5000") == "app"
     assert client_of((("user-agent", "x"),), "ipv4:10.0.0.7:5000") == "@ipv4:10.0.0.7"
     assert client_of(None, "unix:") == "@unix"
+    assert client_at("10.0.0.7") == client_at("::ffff:10.0.0.7") == "@ipv4:10.0.0.7"
+    assert client_at("::1") == client_of(None, "ipv6:%5B::1%5D:5000")
     for bad in ("", "a b", "x" * 129, b"\xff"):
         with pytest.raises(InvalidArgument):
             client_of((("raftmq-client-id", bad),), "ipv4:10.0.0.7:5000")

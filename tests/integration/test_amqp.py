@@ -197,16 +197,17 @@ async def test_a_program_that_ends_without_a_word_has_published_all(cluster: Loc
         assert [int((await reader.delivery()).body) for _ in range(100)] == list(range(100))
 
 
-async def test_a_quota_slows_a_publisher_down(cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("whose", ["", "@ipv4:127.0.0.1", "@127.0.0.1"])
+async def test_a_quota_slows_a_publisher_down(cluster: LocalCluster, whose: str) -> None:
     async with connected(cluster) as rabbit, raftmq.connect(cluster.bootstrap) as client:
         queue = (await rabbit.declare(lasts=False, exclusive=True)).queue
-        await client.admin.set_quota("", produce_bytes_per_s=3_000)
+        await client.admin.set_quota(whose, produce_bytes_per_s=3_000)
         await rabbit.exchange("known-everywhere-behind-the-quota")
         for _ in range(2):
             rabbit.begin_publish(queue, bytes(1_000_000))
         await rabbit.expect(Basic.Ack)
         assert rabbit.confirmed == 1, "the second waits for a quarter of an hour"
-        await client.admin.delete_quota("")
+        await client.admin.delete_quota(whose)
         await rabbit.until_confirmed()
 
 

@@ -106,7 +106,7 @@ async def refused(answer: Awaitable[Any]) -> str:
     raise AssertionError(f"it was not refused: {found}")
 
 
-async def metric(cluster: LocalCluster, node: int, name: str) -> float:
+async def metric(cluster: LocalCluster, node: int, name: str, family: str = "raftmq_sqs") -> float:
     async with aiohttp.request("GET", f"http://127.0.0.1:{cluster.config.nodes[node - 1].http_port}/metrics") as page:
         lines = (await page.text()).splitlines()
-    return next((float(line.split()[-1]) for line in lines if line.startswith(f"raftmq_sqs_{name} ")), 0)
+    return next((float(line.split()[-1]) for line in lines if line.startswith(f"{family}_{name} ")), 0)
