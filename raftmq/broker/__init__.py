@@ -84,7 +84,7 @@ def assemble(
         **queue_groups.entries(),
         **SettleMethods(view, queue_groups).entries(),
         **QueueAdminMethods(view, queue_groups).entries(),
-        **ReceiveMethod(view, calls, rng).entries(),
+        **ReceiveMethod(view, queue_groups, calls, rng).entries(),
         **TemporaryQueueMethod(view, calls).entries(),
         "Queue.Work": StreamHandler(serve_work),
         **ExchangeService(view, publishing, calls).entries(),

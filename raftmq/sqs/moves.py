@@ -259,7 +259,7 @@ class _Run:
         began = loop.time()
         request = queue_pb2.ReceiveRequest(
             topic=source.name, group=GROUP, max_messages=count, max_bytes=BYTES_AT_ONCE, worker="sqs move task",
-            key_run_max=count,
+            key_run_max=count, only_existing_group=True,
         )  # fmt: skip
         request.lease.FromSeconds(LEASE_S)
         leased = (await call.ask("Queue.Receive", request, only_group(source))).messages

@@ -43,7 +43,9 @@ async def receive_message(call: Call, ask: Json) -> Json:
     wait_s = fields.number(ask, "WaitTimeSeconds", 0, WAIT_S_MAX, queue.label.wait_s)
     visibility_s = fields.number(ask, "VisibilityTimeout", 0, VISIBILITY_S_MAX, queue.visibility_s)
     telling = Telling(call, queue, ask)
-    request = queue_pb2.ReceiveRequest(topic=queue.name, group=GROUP, max_messages=count, worker=GROUP)
+    request = queue_pb2.ReceiveRequest(
+        topic=queue.name, group=GROUP, max_messages=count, worker=GROUP, only_existing_group=True
+    )
     request.lease.FromMilliseconds(lease_ms_of(visibility_s))
     if queue.is_fifo:
         request.key_run_max = count
@@ -52,7 +54,7 @@ async def receive_message(call: Call, ask: Json) -> Json:
         request.fill = True
     else:
         named = sha256(f"{call.caller}\n{attempt}".encode()).digest() if attempt else os.urandom(16)
-        request.partition, request.attempt_id = 0, named.hex()
+        request.partition, request.attempt_id, request.reuse_attempt_id = 0, named.hex(), bool(attempt)
     messages = (await _poll(call, queue, request, wait_s, gives_back=bool(request.attempt_id) and not attempt)).messages
     if not messages:
         return {}

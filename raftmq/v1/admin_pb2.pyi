@@ -688,7 +688,8 @@ class Quota(_message.Message):
     REQUESTS_PER_S_FIELD_NUMBER: _builtins.int
     client_id: _builtins.str
     """Who is meant: what clients send as metadata `raftmq-client-id`, 1 to 128 printable characters of ASCII. Those that send
-    none are told apart by their address. Empty: the default, of each client that has no quota of its own.
+    none are told apart by their address, the same at every port: `@ipv4:10.0.0.7`. Empty: the default, of each client that has
+    no quota of its own.
     """
     produce_bytes_per_s: _builtins.int
     """Of requests to Produce, ProduceStream, Publish, AckAndPublish and Work."""

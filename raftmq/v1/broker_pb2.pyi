@@ -1357,7 +1357,8 @@ class GetServerInfoResponse(_message.Message):
     Purge, `leave`, `key_run_max` and `fill` of ReceiveRequest, `ReceiveResponse.ready`, `ReleaseRequest.undelivered`,
     `ExtendRequest.alone`, the settings of queue groups from `depth_counts_leased` on; ListTemporaryQueues;
     the service Plans; ListConcerns, FindKey and what else the console asks of Monitoring.
-    13: `ProduceRequest.record_ids`, `QueueMessage.first_delivery_time_ms`.
+    13: `ProduceRequest.record_ids`, `QueueMessage.first_delivery_time_ms`,
+    `only_existing_group` and `reuse_attempt_id` of ReceiveRequest.
     `sqs_settings` of topics, `leader_node_id` and `despite_absent_nodes` of CreateTopicRequest.
     CreateAccessKey, DeleteAccessKey, ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
     """

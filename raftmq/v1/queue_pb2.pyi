@@ -455,6 +455,8 @@ class ReceiveRequest(_message.Message):
     LEAVE_FIELD_NUMBER: _builtins.int
     KEY_RUN_MAX_FIELD_NUMBER: _builtins.int
     FILL_FIELD_NUMBER: _builtins.int
+    ONLY_EXISTING_GROUP_FIELD_NUMBER: _builtins.int
+    REUSE_ATTEMPT_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
@@ -486,6 +488,14 @@ class ReceiveRequest(_message.Message):
     fill: _builtins.bool
     """Without `partition`: where the first partition with messages has too few, add what is ready in the others that the node
     leads which is asked. Each partition's messages have a lease of their own; the answer tells of the shortest.
+    """
+    only_existing_group: _builtins.bool
+    """A group that does not exist is not made: the call fails with UNKNOWN_QUEUE_GROUP. For workers that must not bring back a
+    group that somebody has deleted, which would get all records again.
+    """
+    reuse_attempt_id: _builtins.bool
+    """Where the earlier call under `attempt_id` has ended, and none of its messages is in its lease any more, or it had none, this
+    call is a new one, and is not answered with nothing.
     """
     @_builtins.property
     def lease(self) -> _duration_pb2.Duration:
@@ -519,10 +529,12 @@ class ReceiveRequest(_message.Message):
         leave: _builtins.bool = ...,
         key_run_max: _builtins.int = ...,
         fill: _builtins.bool = ...,
+        only_existing_group: _builtins.bool = ...,
+        reuse_attempt_id: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "lease", b"lease", "max_wait", b"max_wait", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "acks", b"acks", "attempt_id", b"attempt_id", "fill", b"fill", "group", b"group", "key_run_max", b"key_run_max", "lease", b"lease", "leave", b"leave", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "max_wait", b"max_wait", "no_forward", b"no_forward", "partition", b"partition", "topic", b"topic", "worker", b"worker"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "acks", b"acks", "attempt_id", b"attempt_id", "fill", b"fill", "group", b"group", "key_run_max", b"key_run_max", "lease", b"lease", "leave", b"leave", "max_bytes", b"max_bytes", "max_messages", b"max_messages", "max_wait", b"max_wait", "no_forward", b"no_forward", "only_existing_group", b"only_existing_group", "partition", b"partition", "reuse_attempt_id", b"reuse_attempt_id", "topic", b"topic", "worker", b"worker"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015

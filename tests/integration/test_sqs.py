@@ -168,6 +168,17 @@ async def test_fifo_queues_keep_groups_in_order_and_take_an_id_once(sqs: Speaker
     assert await refused(sqs.delete(queue, last)) == "InvalidParameterValue"
 
 
+async def test_an_attempt_that_has_nothing_to_repeat_is_a_new_one(sqs: Speaker, other: Speaker) -> None:
+    """As for a program that takes another id only when it has got something, or never."""
+    queue = await sqs.create("line.fifo", ContentBasedDeduplication="true", VisibilityTimeout=HOUR)
+    assert await other.receive(queue, ReceiveRequestAttemptId="same") == []
+    for body in "12":
+        await sqs.send(queue, body, MessageGroupId="a")
+        got = await other.receive(queue, ReceiveRequestAttemptId="same")
+        assert (bodies(got), await sqs.receive(queue, ReceiveRequestAttemptId="same")) == ([body], got)
+        await sqs.delete(queue, got[0])
+
+
 async def test_ids_may_count_for_each_group(sqs: Speaker) -> None:
     queue = await sqs.create("line.fifo", DeduplicationScope="messageGroup")
     for group in "aab":
@@ -222,6 +233,25 @@ async def test_calls_go_on_under_the_next_leader(cluster: LocalCluster, sqs: Spe
         assert bodies(await poll) == ["after"]
     finally:
         cluster.resume(NodeId(1))
+
+
+async def test_the_quota_of_an_address_holds_a_sender_up(
+    cluster: LocalCluster, sqs: Speaker, client: raftmq.Client
+) -> None:
+    await client.admin.set_quota("@ipv4:127.0.0.1", produce_bytes_per_s=3_000)
+    queue = await sqs.create("known-behind-the-quota")
+    await sqs.send(queue, "x" * 1_000_000)
+    second = asyncio.create_task(sqs.send(queue, "waits for a quarter of an hour"))
+
+    async def is_held() -> bool:
+        assert not second.done()
+        return await metric(cluster, 1, 'delayed_total{quota="produce_bytes_per_s"}', "raftmq_quota") > 0
+
+    await until(is_held)
+    assert await sqs.counts(queue) == (1, 0, 0)
+    await client.admin.delete_quota("@ipv4:127.0.0.1")
+    await second
+    assert await sqs.counts(queue) == (2, 0, 0)
 
 
 async def test_a_paused_queue_is_empty(sqs: Speaker, client: raftmq.Client) -> None:
@@ -296,6 +326,24 @@ async def test_a_topic_becomes_a_queue_and_outlives_it(sqs: Speaker, client: raf
     await sqs.ask("DeleteQueue", queue)
     assert await sqs.ask("ListQueues") == {}
     assert sum(one.high_watermark - one.log_start_offset for one in await client.list_offsets(queue)) == 8
+
+
+@pytest.mark.parametrize(("partitions", "paused"), [(1, False), (1, True), (3, False)])
+async def test_polls_do_not_bring_a_deleted_queue_back(
+    cluster: LocalCluster, sqs: Speaker, other: Speaker, client: raftmq.Client, partitions: int, paused: bool
+) -> None:
+    """Its topic stays: a group that is made anew would deliver all of it again."""
+    await client.admin.create_topic("events", partitions=partitions)
+    queue = await sqs.create("events")
+    await sqs.send(queue, "done")
+    await sqs.delete(queue, *await sqs.receive(queue, wait=20))
+    await client.queues.alter_group(queue, "sqs", paused=paused)
+    polls = [asyncio.create_task(refused(speaker.receive(queue, wait=20))) for speaker in (sqs, other)]
+    for node in (1, 2):
+        await comes_to(metric, cluster, node, "polls", value=1)
+    await sqs.ask("DeleteQueue", queue)
+    assert await asyncio.gather(*polls) == ["QueueDoesNotExist"] * 2
+    assert await sqs.ask("ListQueues") == {}
 
 
 async def test_a_topic_becomes_a_fifo_queue_only_as_one_that_deduplicates(sqs: Speaker, client: raftmq.Client) -> None:

@@ -29,6 +29,7 @@ from raftmq.broker.dispatcher import CallDispatcher
 from raftmq.broker.fan_out import Answers, answered, complete
 from raftmq.broker.fields import duration_ms, expect_at_most, milliseconds
 from raftmq.broker.methods import FanOut, MethodHandler, SubRequest, Target
+from raftmq.broker.queues.groups import QueueGroupMethods
 from raftmq.broker.routing import may_route_again
 from raftmq.broker.view import MetadataView
 from raftmq.errors import InvalidArgument, LeaseExpired, RaftmqError
@@ -113,10 +114,11 @@ def add_statuses(response: Any, statuses: Sequence[Status]) -> None:
 
 
 class ReceiveMethod:
-    def __init__(self, view: MetadataView, calls: CallDispatcher, rng: Random) -> None:
+    def __init__(self, view: MetadataView, groups: QueueGroupMethods, calls: CallDispatcher, rng: Random) -> None:
         self._view = view
         self._calls = calls
         self._rng = rng
+        self._groups = groups
         self._turns: dict[tuple[str, str], int] = {}
 
     def entries(self) -> dict[str, MethodHandler]:
@@ -127,6 +129,8 @@ class ReceiveMethod:
         topic = self._view.topic(request.topic)
         check_group_name(request.group)
         check(request)
+        if request.only_existing_group:
+            self._groups.group(request.topic, request.group)
         limit_ms = _limit_ms(request)
         if request.HasField("partition"):
             partition = self._view.partition(topic, request.partition)
@@ -166,6 +170,7 @@ class ReceiveMethod:
             request.attempt_id,
             request.leave,
             request.key_run_max,
+            request.reuse_attempt_id,
         )
         leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
         statuses = None
@@ -186,6 +191,8 @@ class ReceiveMethod:
 
     async def _group(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> QueueGroupRecord | None:
         """Made if it is new; None: it is not, for a worker that leaves."""
+        if request.only_existing_group:
+            return self._groups.group(request.topic, request.group)
         groups = self._view.cluster.queue_groups
         known = groups.known(request.topic, request.group)
         if known or request.leave:

@@ -146,6 +146,8 @@ class QueueGroupLeader:
             return Received(b"", 0, 0, [], self.ready)
         loop, retries = asyncio.get_running_loop(), self.leader.receive_retries
         arrived = loop.time()
+        if request.reuses_id:
+            retries.forget_spent(self.queue, request.attempt_id, self.state, self.leader.stamp()[0])
         pending = retries.repeat(self.queue, request.attempt_id) if request.attempt_id else None
         is_repeated = pending is not None
         if pending is None:

@@ -101,6 +101,16 @@ class ReceiveRetries:
         if known is pending:
             del self._calls[queue, attempt_id]
 
+    def forget_spent(self, queue: QueueId, attempt_id: str, state: QueueGroup | None, log_tick: int) -> None:
+        """If the call of that id has ended, and its repetition would get nothing, the next one is a new call."""
+        known, _ = self._calls.get((queue, attempt_id), (None, 0.0))
+        if known is None or known.is_over:
+            return
+        if known.is_abandoned or (
+            known.answer.done() and not still_leased(state, *known.answer.result(), log_tick).offsets
+        ):
+            del self._calls[queue, attempt_id]
+
     def expire(self) -> None:
         """Forget calls that were not repeated for REMEMBERED_S."""
         oldest = asyncio.get_running_loop().time() - REMEMBERED_S

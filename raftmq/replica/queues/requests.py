@@ -37,6 +37,8 @@ class ReceiveRequest:
     """The worker is gone: it takes nothing, by this call or by those that wait."""
     run_max: int = 0
     """Most messages of one key, in a group ordered by key; 0: one."""
+    reuses_id: bool = False
+    """It is a new call if the earlier one under `attempt_id` has ended, and there is nothing to repeat."""
 
 
 class Delivery(NamedTuple):
