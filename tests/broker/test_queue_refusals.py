@@ -124,7 +124,7 @@ BAD: list[tuple[str, str, dict[str, Any]]] = [
     ("FindProcessedKeys", "partitions", {"partitions": [0] * 10_001}),
 ]
 ANYTHING = {
-    "Receive": {"no_forward", "leave", "fill"},
+    "Receive": {"no_forward", "leave", "fill", "only_existing_group", "reuse_attempt_id"},
     "Extend": {"alone"},
     "Release": {"undelivered"},
     "Peek": {"no_forward"},

@@ -203,7 +203,7 @@ async def test_a_publish_is_paid_for_once_whatever_it_reaches(node: Node) -> Non
     request = exchanges_pb2.PublishRequest(exchange="events", records=[types_pb2.Record(value=b"v" * 1_000)])
     answer = await node.exchanges.Publish(request, metadata=metadata("app"))
     assert [result.topic for result in answer.results if not result.HasField("error")] == ["orders", "single"]
-    (buckets,) = node.calls.quotas._buckets.values()
+    [(_, buckets)] = node.calls.quotas._buckets.values()
     paid = 1_000_000 / 3 - buckets["produce_bytes_per_s"]._tokens
     assert paid == pytest.approx(request.ByteSize())
     assert not node.calls.quotas.refused
