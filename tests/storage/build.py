@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from typing import Any
 
@@ -14,9 +15,12 @@ from raftmq.ports import (
     PutState,
     ReplicaRow,
     StateKind,
+    StorageStalled,
+    Store,
     TrimBefore,
     TrimPoint,
     TruncateFrom,
+    WriteOp,
 )
 from raftmq.raft.types import EntryKind, HardState, Membership
 from raftmq.records.entry import CHAIN_START, LogEntry, seal
@@ -139,3 +143,12 @@ def held(*rows: tuple[bytes, bytes | None], generation: int = GENERATION) -> Put
 
 def drop(group: int = GROUP, generation: int = GENERATION) -> DropReplica:
     return DropReplica(GroupId(group), Generation(generation))
+
+
+def write_past_stalls(store: Store, ops: Sequence[WriteOp]) -> None:
+    """As a node does. Small tables are full sooner than a busy machine writes them to files."""
+    while True:
+        try:
+            return store.write(ops)
+        except StorageStalled as stall:
+            time.sleep(stall.pause_s)

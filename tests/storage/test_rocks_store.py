@@ -20,7 +20,18 @@ from raftmq.storage.keys import Family, group_key, pair_key
 from raftmq.storage.options import Tuning
 from raftmq.storage.rocks import RocksStore
 from raftmq.storage.rows import encode_replica
-from tests.storage.build import EVERYTHING, GENERATION, NODE, LogBuilder, mixed_log, put, put_row, put_state, row
+from tests.storage.build import (
+    EVERYTHING,
+    GENERATION,
+    NODE,
+    LogBuilder,
+    mixed_log,
+    put,
+    put_row,
+    put_state,
+    row,
+    write_past_stalls,
+)
 from tests.storage.conformance import Harness, StoreConformance, read_all
 
 
@@ -277,7 +288,7 @@ def test_reads_of_other_threads_meet_writes_and_close(path: Path) -> None:
         reader.start()
     for _ in range(150):
         entry = log.data(payload=os.urandom(3000))
-        store.write([put([entry])])
+        write_past_stalls(store, [put([entry])])
         store.sync()
         reads.acquire()
     store.close()

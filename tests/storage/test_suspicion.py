@@ -16,7 +16,7 @@ from raftmq.storage.marker import Marker, MarkerRecord, read_marker
 from raftmq.storage.options import Tuning
 from raftmq.storage.rocks import RocksStore
 from raftmq.storage.suspicion import UNKNOWN_GROUP, loss, next_boot, suspect
-from tests.storage.build import GENERATION, NODE, LogBuilder, put, put_row, row
+from tests.storage.build import GENERATION, NODE, LogBuilder, put, put_row, row, write_past_stalls
 from tests.storage.conformance import read_all
 from tests.storage.test_rocks_store import abandon
 
@@ -121,7 +121,7 @@ def test_an_older_write_ahead_log_that_is_gone_or_short_is_refused(path: Path, l
     store, log = RocksStore(path, node=NODE, tuning=Tuning(data_memtable=64 << 10)), LogBuilder()
     store.write([put_row(term=TERM)])
     for _ in range(60):
-        store.write([put([log.data(payload=bytes(5_000))])])
+        write_past_stalls(store, [put([log.data(payload=bytes(5_000))])])
         store.sync()
     store.settle()
     abandon(store)
