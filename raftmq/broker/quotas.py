@@ -22,6 +22,7 @@ from raftmq.controller.controller import Controller
 from raftmq.errors import InvalidArgument, QuotaExceeded
 from raftmq.metadata.quota import DEFAULT, ClientQuotaSet, is_client_id
 from raftmq.replica.resources import MemoryBudget
+from raftmq.rpc.shared_port import peer_host
 
 CLIENT_ID_METADATA = "raftmq-client-id"
 CLIENTS_MAX = 10_000
@@ -172,8 +173,7 @@ class Quotas:
 
     def _charge(self, client: str, name: str, amount: int) -> None:
         quota = self._quota_of(client)
-        rate = 0.0 if quota is None else getattr(quota, name) * self._share()
-        if quota is None or not rate:
+        if quota is None or not (rate := getattr(quota, name) * self._share()):
             return
         buckets = self._buckets_of(client, quota)
         bucket = buckets.get(name)
@@ -245,8 +245,7 @@ def client_of(metadata: Iterable[tuple[str, str | bytes]] | None, peer: str) -> 
 
 def client_at(host: str) -> str:
     """What ``client_of`` calls a nameless client at this address: it has the same quota at every port."""
-    host = host.removeprefix("::ffff:")
-    return f"@ipv6:%5B{host}%5D" if ":" in host else f"@ipv4:{host}"
+    return f"@{peer_host(host)}"
 
 
 def _other_names(client: str) -> tuple[str, ...]:

@@ -116,8 +116,7 @@ class Leases:
 
     def forget(self, delivery: Delivery) -> None:
         """The message is settled, or another process will settle it."""
-        if delivery.takes_room:
-            self.make_room(delivery)
+        self.make_room(delivery)
         self._held.pop(delivery, None)
 
     def abandon(self, delivery: Delivery) -> bool:

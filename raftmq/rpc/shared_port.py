@@ -32,6 +32,12 @@ def origin(peer: str) -> str:
     return _origins.get(peer, peer)
 
 
+def peer_host(host: str) -> str:
+    """How gRPC names a peer at this address, without its port."""
+    host = host.removeprefix(_MAPPED)
+    return f"ipv6:%5B{host}%5D" if ":" in host else f"ipv4:{host}"
+
+
 def _peer(transport: asyncio.Transport, name: str) -> tuple[str, int]:
     """Host and port of one end of a connection."""
     host, port, *_ = transport.get_extra_info(name) or ("", 0)  # it may have ended already
@@ -175,7 +181,7 @@ class _Onward(_Side):
             return
         host, port = _peer(self._arrival.transport, "peername")
         self._name = "ipv4:{}:{}".format(*_peer(self.transport, "sockname"))
-        _origins[self._name] = f"ipv6:%5B{host}%5D:{port}" if ":" in host else f"ipv4:{host}:{port}"
+        _origins[self._name] = f"{peer_host(host)}:{port}"
         self.other, self._arrival.other = self._arrival.transport, self.transport
         self.transport.write(self._first)
         self._arrival.transport.resume_reading()

@@ -7,6 +7,7 @@ import base64
 import hashlib
 import sys
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -241,11 +242,13 @@ async def test_the_quota_of_an_address_holds_a_sender_up(
     await client.admin.set_quota("@ipv4:127.0.0.1", produce_bytes_per_s=3_000)
     queue = await sqs.create("known-behind-the-quota")
     await sqs.send(queue, "x" * 1_000_000)
+    delayed = partial(metric, cluster, 1, 'delayed_total{quota="produce_bytes_per_s"}', "raftmq_quota")
+    before = await delayed()  # other tests have had these nodes
     second = asyncio.create_task(sqs.send(queue, "waits for a quarter of an hour"))
 
     async def is_held() -> bool:
         assert not second.done()
-        return await metric(cluster, 1, 'delayed_total{quota="produce_bytes_per_s"}', "raftmq_quota") > 0
+        return await delayed() > before
 
     await until(is_held)
     assert await sqs.counts(queue) == (1, 0, 0)
