@@ -30,7 +30,7 @@ from raftmq.metadata.users import KeyEvent, SessionEnded, UserEvent
 from raftmq.records.state import TopicKind
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
 
-CLUSTER_VERSION = 12
+CLUSTER_VERSION = 13
 """The newest cluster version that this code understands."""
 BROUGHT = {
     1: "topics, producers, message ids, sessions, operations",
@@ -45,6 +45,7 @@ BROUGHT = {
     10: "transactions, topics that keep the newest record of each key",
     11: "numbered transactions, queues and exchanges of RabbitMQ's clients, and the settings that came with them",
     12: "queues and topics of the clients of SQS and SNS, access keys",
+    13: "metadata snapshots, and the corrected rules for queues, log compaction and timers",
 }
 """The features that each version added, as texts for users."""
 NEW_CLUSTER = 1
