@@ -71,8 +71,8 @@ async def set_group(
     output.show_result(asdict(altered), said, as_json=as_json)
     if changes.get("retention") == "delete_on_ack":
         output.notice(
-            f"what all queue groups of {name} have done with is removed, read by consumer groups or not; "
-            "retention=all_groups waits for those, too"
+            f"unless {name} is compacted, messages are removed once all its queue groups have acknowledged them, even "
+            "if consumer groups have not read them; retention=all_groups waits for those, too"
         )
 
 

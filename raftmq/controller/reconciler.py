@@ -169,7 +169,7 @@ class Reconciler:
                     self._missing[group_id] = found
                 continue
             self._missing.pop(group_id, None)
-            replicas.maintenance.apply_to(group_id, None, None, None)
+            replicas.maintenance.clear_settings(group_id)
             if _is_gone(group_id, image):
                 if runs:
                     _log.info("removing replica", group=group_id)

@@ -213,6 +213,8 @@ class Expiry:
             return False  # whoever folds, or reads, meets it too
         if self._replicas.group(group_id) is not group or not group.can_serve():
             return False
+        kept_from = self._replicas.maintenance.consumed_positions.kept_from(group_id, self._clock.tick())
+        start = start if kept_from is None else min(start, kept_from)
         if start <= group.machine.log_start_offset:
             return False
         stamp = group.stamp(self._clock.tick(), self._clock.wall_ms())

@@ -464,8 +464,12 @@ class ConsumedPositions:
     behind what the one before it had begun to read.
     """
 
-    def __init__(self, find: Callable[[GroupId], Replica | None]) -> None:
+    def __init__(
+        self, find: Callable[[GroupId], Replica | None], removes_acked: Callable[[GroupId], bool] = lambda _: True
+    ) -> None:
+        """`removes_acked` returns whether a partition's topic lets queue groups remove acknowledged records."""
         self._find = find
+        self._removes_acked = removes_acked
         self._consumers: Mapping[GroupId, Consumers] = {}
         self._as_of: Tick | None = None
         """None: no positions were ever received, because nothing sends them and there are no consumer groups."""
@@ -528,9 +532,9 @@ class ConsumedPositions:
 
     def done_below(self, group: GroupId, now: Tick) -> Offset | None:
         """Records before this may go at once, because a queue group removes what is acknowledged, and no other one has
-        yet to be given them; None: no group says so. Never behind ``kept_from``."""
+        yet to be given them; None: no group says so, or the topic does not allow it. Never behind ``kept_from``."""
         queues = self.queues(group)
-        if queues is None or queues.needed_from() is None:
+        if queues is None or queues.needed_from() is None or not self._removes_acked(group):
             return None
         return self._agreeable(group, queues, queues.done_below(), now)
 

@@ -141,7 +141,11 @@ class LogMaintenance:
         self.compactor = Compactor(lambda group, below: self._hold(group, below))
         self.overflows = Overflows()
         """What there was no room for."""
-        self.consumed_positions = ConsumedPositions(hosted.get)
+        self._removes_acked: set[GroupId] = set()
+        """Partitions whose topic is known not to be compacted. Only in these do queue groups remove the records that
+        they have acknowledged: a trim removes a prefix, and would take the newest record of each key with it. A node
+        that has just started can lead a partition before it knows the topic's settings, and removes nothing then."""
+        self.consumed_positions = ConsumedPositions(hosted.get, self._removes_acked.__contains__)
         self.tails = EntryCacheBudget(settings.tail_bytes)
         self._hosted = hosted
         self._heartbeats = heartbeats
@@ -171,6 +175,8 @@ class LogMaintenance:
         named keep everything, and remember no ids."""
         self._retention, self._windows, self._unset = dict(retention), dict(windows), set(windows)
         self.compactor.settings = dict(compaction or {})
+        self._removes_acked.update(retention)
+        self._removes_acked.difference_update(self.compactor.settings)
 
     def apply_to(
         self, group_id: GroupId, retention: Retention | None, window: Window | None, compaction: Compaction | None
@@ -180,6 +186,12 @@ class LogMaintenance:
         _put(self._windows, group_id, window)
         _put(self.compactor.settings, group_id, compaction)
         (self._unset.discard if window is None else self._unset.add)(group_id)
+        (self._removes_acked.add if compaction is None else self._removes_acked.discard)(group_id)
+
+    def clear_settings(self, group_id: GroupId) -> None:
+        """Forget the settings of a partition that is not assigned to this node."""
+        self.apply_to(group_id, None, None, None)
+        self._removes_acked.discard(group_id)
 
     def retention(self, group_id: GroupId) -> Retention | None:
         """What a partition is to keep at least; None: everything."""
@@ -294,6 +306,8 @@ class LogMaintenance:
                 if queues and queues.keeps_for_all()
                 else self.consumed_positions.kept_from(group.id, now),
             )
+        elif retention is not None and queues:
+            retention = replace(retention, kept_from=self.consumed_positions.kept_from(group.id, now))
         if retention is None:
             if not group.machine.log_start_offset:
                 return False

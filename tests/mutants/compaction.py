@@ -7,6 +7,7 @@ from typing import Any
 
 from raftmq.replica import compaction
 from raftmq.replica.base import FoldOrder
+from raftmq.replica.depth import ConsumedPositions
 from raftmq.replica.folding import Folding
 from tests.mutants.table import Patch, instead, mutant
 
@@ -26,3 +27,16 @@ def aborted_records_replace(patch: Patch) -> None:
     @instead(patch, Folding, "_moving")
     def moving(order: Any, *rest: Any) -> FoldOrder:
         return replace(order(*rest), aborted=())
+
+
+@mutant(
+    AREA,
+    "tests/replica/test_compacted_queues.py",
+    "test_acknowledgements_remove_nothing_while_the_topic_is_compacted",
+)
+def acks_remove_compacted_keys(patch: Patch) -> None:
+    """A queue group that deletes on acknowledgement removes the keys of a compacted topic"""
+
+    @instead(patch, ConsumedPositions, "__init__")
+    def init(original: Any, self: ConsumedPositions, find: Any, *_: Any) -> None:
+        original(self, find)
