@@ -141,7 +141,8 @@ class TopicSettings(_WithDepth):
     )  # fmt: skip
     delete_retention_ms: int = setting(
         86_400_000, MILLISECONDS, high=AGE_MAX_MS, since=10,
-        help="With `compact`: how long at least a deletion of a key can be read.",
+        help="With `compact`: the minimum time that a tombstone stays readable. A topic that has been given more "
+        "partitions keeps its tombstones.",
     )  # fmt: skip
     min_compaction_lag_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=10,

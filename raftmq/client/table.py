@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, ValuesView
+from contextlib import suppress
 from typing import Any, Generic, Self, TypedDict, TypeVar
 from weakref import WeakSet
 
@@ -29,6 +30,8 @@ V = TypeVar("V")
 _log = logging.getLogger(__name__)
 
 _VALUE = ConsumedRecord._fields.index("value")
+TOMBSTONES_MAX = 1_000
+"""A table that remembers this many tombstones starts to forget those that it no longer needs."""
 
 
 class TableOptions(TypedDict, total=False):
@@ -71,8 +74,9 @@ class Table(Mapping[K, V]):
         self._records: dict[K, tuple[Any, ...]] = {}
         """The fields of a `ConsumedRecord` for each key. Python's garbage collector looks at a named tuple again and
         again, and only once at a plain one."""
-        self._removed: dict[K, ConsumedRecord] | None = None
-        """Deletions that were read while the table opens: what another partition has of the key may be older."""
+        self._tombstones: dict[K, ConsumedRecord] = {}
+        """Recently read tombstones. An older value of the key may still arrive from a partition that is read later."""
+        self._forgetting: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._error: RaftmqError | None = None
         self._watchers: WeakSet[Changes[K, V]] = WeakSet()
@@ -125,16 +129,18 @@ class Table(Mapping[K, V]):
 
     async def close(self) -> None:
         """Stop reading. Iterations over changes end."""
-        task, self._task = self._task, None
-        if task is not None:
+        tasks = [task for task in (self._task, self._forgetting) if task is not None]
+        self._task = self._forgetting = None
+        for task in tasks:
             task.cancel()
-            await asyncio.wait({task})
+        if tasks:
+            await asyncio.wait(tasks)
         self._reader.tell(Unavailable("the table is closed"))
         self._wake()
         await self._reader.close()
 
     async def __aenter__(self) -> Self:
-        self._records, self._removed, self._error = {}, {}, None
+        self._records, self._tombstones, self._error = {}, {}, None
         self._reader = _Reader(self.topic, self._router, self._settings)
         await self._reader.__aenter__()
         self._task = asyncio.create_task(self._read(), name=f"raftmq-table-{self.topic}")
@@ -143,7 +149,6 @@ class Table(Mapping[K, V]):
         except BaseException:
             await self.close()
             raise
-        self._removed = None
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -170,6 +175,8 @@ class Table(Mapping[K, V]):
                 if batch is None:
                     return
                 self._apply(batch)
+                if len(self._tombstones) >= TOMBSTONES_MAX and (self._forgetting is None or self._forgetting.done()):
+                    self._forgetting = asyncio.create_task(self._forget_tombstones())
                 self._reader.tell()
             except Exception as error:  # noqa: BLE001  a bug here must reach the program, too
                 failure = error
@@ -184,6 +191,14 @@ class Table(Mapping[K, V]):
                 _log.warning("%s: a partition does not answer, the table may be behind: %s", self.topic, failure)
                 self._reader.tell(failure)
                 self._reader.go_on()
+
+    async def _forget_tombstones(self) -> None:
+        """Forget tombstones once all partitions are read up to the ends that they had afterwards: no older value can
+        arrive then. If a partition does not answer, the next batch starts another attempt."""
+        with suppress(RaftmqError):
+            while len(known := self._tombstones.copy()) >= TOMBSTONES_MAX:
+                await self.caught_up()
+                self._tombstones = {key: new for key, new in self._tombstones.items() if known.get(key) is not new}
 
     def _apply(self, batch: ConsumedBatch) -> None:
         records, read_key = self._records, self._read_key
@@ -206,8 +221,8 @@ class Table(Mapping[K, V]):
                 records[key] = tuple(record)
             else:
                 records.pop(key, None)
-                if have_others and self._removed is not None:
-                    self._removed[key] = record
+                if have_others:
+                    self._tombstones[key] = record
             changed.append(key)
         for changes in self._watchers:
             changes.note(changed)
@@ -215,7 +230,7 @@ class Table(Mapping[K, V]):
     def _is_older(self, key: K, record: ConsumedRecord) -> bool:
         """Whether another partition has a newer record of the key. Within a partition the later one is newer."""
         known = self._records.get(key)
-        newest = (self._removed or {}).get(key) if known is None else ConsumedRecord._make(known)
+        newest = self._tombstones.get(key) if known is None else ConsumedRecord._make(known)
         return (
             newest is not None
             and newest.partition != record.partition

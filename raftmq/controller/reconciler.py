@@ -40,6 +40,7 @@ def compaction(topic: TopicRecord) -> Compaction | None:
         settings.min_compaction_lag_ms,
         settings.max_compaction_lag_ms,
         settings.min_dirty_percent,
+        has_moved_keys=bool(topic.partitions[-1].added_ms),
     )
 
 

@@ -222,16 +222,23 @@ class SparseBatch:
     """False: it is as it came."""
 
 
-def sparse_batches(rows: Iterable[tuple[bytes, bytes]], position: Offset) -> Iterator[SparseBatch]:
+def sparse_batches(
+    rows: Iterable[tuple[bytes, bytes]], position: Offset, *, exact_times: bool = False
+) -> Iterator[SparseBatch]:
     """Batches of the records in `rows`, which are rows of a base by offset, for a reader at `position`. Each begins
-    where the one before ends: readers take a gap between two batches for records that were lost. Raises CorruptBase."""
+    where the one before ends: readers take a gap between two batches for records that were lost. Raises CorruptBase.
+
+    A batch has the append time of its first record. The others were appended in the same second or, with `exact_times`,
+    in the same millisecond.
+    """
     parts: list[tuple[Offset, bytes]] = []
-    size = second = begun_ms = 0
+    size = period = begun_ms = 0
+    period_ms = 1 if exact_times else _SECOND_MS
     for key, value in rows:
         offset, kept = key_offset(key), decode_kept(value)
         is_whole = isinstance(kept.content, WholeBatch)
         if parts and (
-            is_whole or size >= BATCH_BYTES or kept.wall_ms // _SECOND_MS != second or offset - position > DELTA_MAX
+            is_whole or size >= BATCH_BYTES or kept.wall_ms // period_ms != period or offset - position > DELTA_MAX
         ):
             yield _joined(position, parts, begun_ms)
             position, parts, size = Offset(parts[-1][0] + 1), [], 0
@@ -244,7 +251,7 @@ def sparse_batches(rows: Iterable[tuple[bytes, bytes]], position: Offset) -> Ite
             position = Offset(offset + 1)
             continue
         if not parts:
-            begun_ms, second = kept.wall_ms, kept.wall_ms // _SECOND_MS
+            begun_ms, period = kept.wall_ms, kept.wall_ms // period_ms
             position = max(position, Offset(offset - DELTA_MAX))
         parts.append((offset, kept.content))
         size += len(kept.content)

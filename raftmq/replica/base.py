@@ -31,6 +31,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple, Protocol
 
 from google.protobuf.message import DecodeError
@@ -351,29 +352,40 @@ class Found:
 
 
 def read_records(
-    store: Store, generation: Generation, offset: Offset, end: Offset, max_bytes: int, term: Term
+    store: Store,
+    generation: Generation,
+    offset: Offset,
+    end: Offset,
+    max_bytes: int,
+    term: Term,
+    *,
+    exact_times: bool = False,
 ) -> Found:
     """Batches from `offset` on, of the base, or, where that ends before, of the log up to `end`; one at least, if there
     is any, then until there are `max_bytes`. `term`: batches of the base have that of the log's first entry.
+    `exact_times`: see ``sparse_batches``.
 
     While this looks into the log, what it looks for may move into the base: then it is there. Raises StorageError.
     """
-    found = read_base_records(store, generation, offset, max_bytes, term)
+    from_base = partial(read_base_records, store, generation, offset, max_bytes, term, exact_times=exact_times)
+    found = from_base()
     if found is not None:
         return found
     try:
         batches = store.read_batches(generation, offset, end, max_bytes)
     except StorageError:
-        found = read_base_records(store, generation, offset, max_bytes, term)
+        found = from_base()
         if found is None:
             raise
         return found
     if batches:
         return Found(batches, batches[-1].next_offset)
-    return read_base_records(store, generation, offset, max_bytes, term) or Found([], offset)
+    return from_base() or Found([], offset)
 
 
-def read_base_records(store: Store, generation: Generation, offset: Offset, max_bytes: int, term: Term) -> Found | None:
+def read_base_records(
+    store: Store, generation: Generation, offset: Offset, max_bytes: int, term: Term, *, exact_times: bool = False
+) -> Found | None:
     """The same, of the base alone. None: it does not reach so far.
 
     The base may change while it is read. Its row is read first, and no record behind it is given out. Whatever was
@@ -385,7 +397,8 @@ def read_base_records(store: Store, generation: Generation, offset: Offset, max_
     batches: list[BatchRow] = []
     size = 0
     try:
-        for made in sparse_batches(store.held(generation, record_key(offset), record_key(base.before)), offset):
+        rows = store.held(generation, record_key(offset), record_key(base.before))
+        for made in sparse_batches(rows, offset, exact_times=exact_times):
             size += len(made.header) + len(made.payload)
             if batches and size > max_bytes:
                 break

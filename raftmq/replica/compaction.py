@@ -58,6 +58,10 @@ class Compaction:
     max_lag_ms: int = 0
     """0: no such time."""
     min_dirty_percent: int = 50
+    has_moved_keys: bool = False
+    """Partitions were added to the topic, so a key may have records in several of them. Readers then take the record
+    with the latest append time. A tombstone is never removed, because the value that it hides may be in another
+    partition, where nothing replaces it."""
 
 
 def plan_fold(
@@ -160,7 +164,9 @@ class Compactor:
             little_ms=self.little_ms,
         )
         gone = Offset(0)
-        if fold is not None:
+        if fold is not None and wanted.has_moved_keys:
+            gone = fold.deletions_before
+        elif fold is not None:
             gone = old_deletions(fold, wall_ms, wanted.delete_retention_ms, group.extents.restored_ms)
         if planned is None and (fold is None or gone == fold.deletions_before):
             return None

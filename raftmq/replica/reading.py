@@ -275,9 +275,10 @@ class PartitionReader:
                 if not group.is_compacted:
                     batches = await self._reader.read_batches(generation, offset, end, max_bytes)
                     return _Part.of(batches, offset, began, aborted)
+                compaction = self.replicas.maintenance.compactor.settings.get(group.id)
                 work = partial(
                     read_records, generation=generation, offset=offset, end=end, max_bytes=max_bytes,
-                    term=group.row.anchor.term,
+                    term=group.row.anchor.term, exact_times=compaction is None or compaction.has_moved_keys,
                 )  # fmt: skip
                 found = await self._reader.read(work, generation, f"the records at offset {offset}")
                 return _Part(found.batches, found.next_offset, began, aborted)

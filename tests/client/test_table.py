@@ -12,6 +12,7 @@ import raftmq
 from raftmq import errors
 from raftmq.client import Client, Table
 from raftmq.client.blocking import BlockingClient
+from raftmq.client.table import TOMBSTONES_MAX
 from raftmq.ids import ProducerId
 from raftmq.records.batch import make_batch, transaction_end
 from raftmq.v1 import types_pb2
@@ -116,6 +117,27 @@ async def test_what_is_in_several_partitions_counts_by_its_time(cluster: FakeClu
         await client.admin.alter_topic("t", retention_bytes=0)  # the client looks at the topic again
         await table.caught_up()
         assert dict(table) == expected | {"a": "newer"}
+
+
+async def test_an_open_table_ignores_a_value_that_arrives_after_its_tombstone(
+    cluster: FakeCluster, client: Client
+) -> None:
+    old, new = cluster.create("t", partitions=2)
+    async with client.table("t", key=str, value=str) as table:
+        put(new, 20, a=None)
+        await table.caught_up()
+        put(old, 10, a="deleted", b="kept")
+        await table.caught_up()
+        assert dict(table) == {"b": "kept"}
+
+
+async def test_tombstones_are_forgotten_once_all_partitions_are_read(cluster: FakeCluster, client: Client) -> None:
+    first, _ = cluster.create("t", partitions=2)
+    put(first, 10, **dict.fromkeys(map(str, range(TOMBSTONES_MAX))))
+    async with client.table("t") as table:
+        assert table._forgetting is not None
+        await table._forgetting
+        assert not table._tombstones
 
 
 async def test_it_outlives_leaders_and_silence(cluster: FakeCluster, client: Client) -> None:

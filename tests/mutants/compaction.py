@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from raftmq.controller import reconciler
 from raftmq.replica import compaction
 from raftmq.replica.base import FoldOrder
 from raftmq.replica.depth import ConsumedPositions
@@ -12,6 +13,7 @@ from raftmq.replica.folding import Folding
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "compaction"
+READING = "tests/replica/test_compacted_reading.py"
 
 
 @mutant(AREA)
@@ -40,3 +42,13 @@ def acks_remove_compacted_keys(patch: Patch) -> None:
     @instead(patch, ConsumedPositions, "__init__")
     def init(original: Any, self: ConsumedPositions, find: Any, *_: Any) -> None:
         original(self, find)
+
+
+@mutant(AREA, READING, "test_tombstones_and_exact_times_stay_once_partitions_were_added")
+def tombstones_of_moved_keys_expire(patch: Patch) -> None:
+    """Tombstones expire after partitions were added, so that values in the old partitions come back"""
+
+    @instead(patch, reconciler, "compaction")
+    def settings(original: Any, *rest: Any) -> Any:
+        found = original(*rest)
+        return found and replace(found, has_moved_keys=False)

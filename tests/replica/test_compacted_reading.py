@@ -184,3 +184,16 @@ def test_queue_groups_hold_compaction_back_but_for_what_can_lie_beside_the_log()
         assert queue.do(queue.lead, redrive(queues, queue.known, 1)).redriven == 1
         again = queue.do(queue.lead, receive(queues, queue.known))
         assert len(tokens_of(again)) >= 1
+
+
+def test_tombstones_and_exact_times_stay_once_partitions_were_added() -> None:
+    """The deleted value may be in another partition, and readers decide by append time which record is newer."""
+    with made(cleanup_policy="compact", delete_retention_ms=1_000) as table:
+        leader = table.leader()
+        table.do(leader, table.at(leader).alter_topic(AlterTopic("orders", partitions=2), 20_000))
+        written = [table.put(key, value).wall_ms for key, value in ((0, b"a"), (1, None), (2, b"b"), (3, b"c"))]
+        table.until(table.compacted, 120)
+        table.pass_time(20)
+        assert list(table.read(0)) == [0, 1, 2, 3]
+        rows = table.fetch(table.lead, 0).batches
+        assert [row.wall_ms for row in rows for _ in values(row)][:3] == written[:3]

@@ -49,6 +49,8 @@ async def alter_topic(asking: Asking, change: plans_pb2.TopicChange) -> Draft:
             f"partitions: {len(topic.partitions)} → {change.partitions}. Records stay where they are; a key's new "
             "records may go to another partition than its earlier ones."
         )
+        if replace(before, **values).compacts:
+            lines.append("Tombstones no longer expire, because the values that they hide may be in other partitions.")
     return Draft(
         f"Topic {topic.name} is altered while it is in use.", "Admin.AlterTopic", [request], "The settings hold.",
         command("topic alter", change.name, *TOPIC_SETTINGS.words(values),
