@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable
 import structlog
 
 from raftmq.ids import CONTROLLER_GROUP, GroupId, LogIndex
+from raftmq.metadata.features import COMPACTED_END
 from raftmq.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.metadata.maps import touched
 from raftmq.partition.message_ids import Window
@@ -30,7 +31,7 @@ def retention(topic: TopicRecord) -> Retention | None:
     return Retention(settings.retention_ms, settings.retention_bytes)
 
 
-def compaction(topic: TopicRecord) -> Compaction | None:
+def compaction(topic: TopicRecord, cluster_version: int) -> Compaction | None:
     """How the partitions of `topic` are compacted. None: they keep what a newer record of a key has replaced."""
     settings = topic.settings
     if not settings.compacts:
@@ -41,6 +42,7 @@ def compaction(topic: TopicRecord) -> Compaction | None:
         settings.max_compaction_lag_ms,
         settings.min_dirty_percent,
         has_moved_keys=bool(topic.partitions[-1].added_ms),
+        includes_newest=cluster_version >= COMPACTED_END,
     )
 
 
@@ -148,7 +150,7 @@ class Reconciler:
         heard of: it may have been told who leads a group that was deleted already."""
         names = None if before is None else touched(before.topics, image.topics)
         replicas = self._replicas
-        if before is None or names is None:
+        if before is None or names is None or before.cluster_version != image.cluster_version:
             known = (*replicas.groups, *replicas.leaders, *replicas.tombstones.groups, *self._missing)
             return sorted({*image.groups, *known} - {CONTROLLER_GROUP})
         topics = [topic for name in names for topic in (before.topics.get(name), image.topics.get(name)) if topic]
@@ -165,7 +167,8 @@ class Reconciler:
             found, runs = image.partition(group_id), replicas.group(group_id) is not None
             if found is not None and replicas.me in (*found[1].replicas, *found[1].replicas_after):
                 topic = found[0]
-                replicas.maintenance.apply_to(group_id, retention(topic), _window(topic), compaction(topic))
+                compacts = compaction(topic, image.cluster_version)
+                replicas.maintenance.apply_to(group_id, retention(topic), _window(topic), compacts)
                 if not runs:
                     self._missing[group_id] = found
                 continue

@@ -5,7 +5,8 @@ read each partition ──> enough, or an error, or no room for more? ──yes�
          └── what came since <── a pause ┴ the first time until there is any record at all
 
 Clients leave out by themselves what was aborted: they get every batch, the ends of transactions among them, and a list
-of those that were aborted. So an answer is never empty because nothing in it counts.
+of those that were aborted. So an answer is never empty because nothing in it counts. Where log compaction has removed
+all remaining records, clients get an empty batch that moves their position to the end.
 """
 
 from __future__ import annotations
@@ -153,7 +154,12 @@ async def _read(part: _Part, max_bytes: int, session: Session, wait_ms: int = 0)
         fetch.max_wait.FromMilliseconds(wait_ms)
     try:
         found = await session.call("Broker.Fetch", fetch, wait_ms + CALL_MS)
-        part.take(found, b"" if max_bytes <= 0 else await _written(found.batches, part.by_log))
+        if max_bytes <= 0:
+            part.take(found, b"")
+        elif not found.batches and found.next_offset > part.offset:
+            part.take(found, kafka.write_gap(found.next_offset, found.header.leader_epoch))
+        else:
+            part.take(found, await _written(found.batches, part.by_log))
     except RaftmqError as error:
         if not part.size:  # else the next request hears of it
             part.answer = {"error_code": reading_code(error)}

@@ -14,7 +14,7 @@ from raftmq.ids import Offset
 from raftmq.kafka.appends import Appends
 from raftmq.kafka.errors import ErrorCode, code_of, reading_code
 from raftmq.kafka.session import CALL_MS, Answer, Beginnings, Session
-from raftmq.kafka.times import NewestRecords, first_since
+from raftmq.kafka.times import NewestRecords, first_since, last_batch
 from raftmq.kafka.topic_configs import has_time_of_append
 from raftmq.kafka.transactions import PRODUCE_ENLISTS_FROM, transaction_of
 from raftmq.metadata.features import KAFKA
@@ -142,7 +142,8 @@ class RecordHandlers:
                 if at_ms == NEWEST and not by_log:
                     return await self._newest.find(group, read, start, end)
                 if at_ms == NEWEST:
-                    at_ms = (await read(Offset(end - 1), 1))[0].wall_ms if start < end else 0
+                    last = await last_batch(read, start, end)
+                    at_ms = 0 if last is None else last.wall_ms
                 return await first_since(read, start, end, at_ms, by_log=by_log)
         except TimeoutError:
             raise DeadlineExceeded("the record was not found in time") from None

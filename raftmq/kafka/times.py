@@ -46,6 +46,20 @@ async def first_since(
     return None
 
 
+async def last_batch(read: Read, start: Offset, end: Offset) -> BatchRow | None:
+    """The batch with the last record in [`start`, `end`), or None if there is none. This takes one read, or a binary
+    search if log compaction has removed the records at the end."""
+    found, low, high, middle = None, start, end, Offset(end - 1)
+    while low < high:
+        batch = next(iter(await read(middle, 1)), None)
+        if batch is None:
+            high = middle
+        else:
+            found, low = batch, batch.next_offset
+        middle = Offset((low + high) // 2)
+    return found
+
+
 @dataclass(slots=True)
 class _Newest:
     """The batch with the latest time of those before `looked_until`; `begin` -1: there were none."""

@@ -301,6 +301,13 @@ def write_batch(stored: types_pb2.StoredBatch, records: types_pb2.RecordSet | No
     )
 
 
+def write_gap(end: int, leader_epoch: int) -> bytes:
+    """An empty batch whose last offset is `end` - 1. It moves a client's position to `end`, past offsets whose records
+    were removed by log compaction. Kafka keeps such a batch at the end of a compacted log for the same purpose."""
+    payload = _FIXED.pack(0, 0, -1, -1, -1, -1, -1, 0)
+    return _PREFIX.pack(end - 1, length(payload), min(leader_epoch, EPOCH_MAX), MAGIC, crc32c(payload)) + payload
+
+
 def _payload(stored: types_pb2.StoredBatch, found: types_pb2.RecordSet) -> bytes:
     """The records without compression, and with their producer only if they belong to a transaction: readers compare it
     with those whose transactions were aborted."""

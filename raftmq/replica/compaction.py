@@ -8,8 +8,9 @@ Extents of the log move into the base whole, the oldest first::
 - readers need: the last stable offset, and queue groups, which read the log alone;
 - the topic wants: `min_lag_ms`;
 - a replica needs that is behind, as with trims: what it still has to get by appends;
-- the newest batch. A reader that has come to the end of what a base holds needs a batch to go on with, or it would not
-  know that there is nothing more: some clients go by the offsets of batches alone.
+- the newest batch, until the partition has been quiet for ``LITTLE_MS``. After that the log may end in offsets without
+  records. Some clients go by the offsets of batches alone, so they are sent an empty batch for these offsets. Nodes
+  before cluster version ``COMPACTED_END`` send none to Kafka's clients, so until then the newest batch always stays.
 
 It is worth the work where much of a partition is new (`min_dirty_percent`), or where what is new has waited for long
 enough (`max_lag_ms`). A command also says which deletions may go, since they have been in the bases for long enough;
@@ -62,6 +63,8 @@ class Compaction:
     """Partitions were added to the topic, so a key may have records in several of them. Readers then take the record
     with the latest append time. A tombstone is never removed, because the value that it hides may be in another
     partition, where nothing replaces it."""
+    includes_newest: bool = True
+    """Whether the cluster version allows the newest batch of a partition to be compacted."""
 
 
 def plan_fold(
@@ -82,7 +85,7 @@ def plan_fold(
     `needed_from`: the first entry that a replica which is waited for does not have. Entries are kept for it as long as
     they are at most `held_bytes_max`.
     """
-    ready = _ready(extents, compaction, most, wall_ms)
+    ready = _ready(extents, compaction, most, wall_ms, little_ms)
     ready = extents.releasable(ready, needed_from, held_bytes_max)
     new = [extents[at] for at in range(ready) if extents[at].next_offset > folded and extents[at].record_bytes]
     if not new:
@@ -98,14 +101,16 @@ def plan_fold(
     return last.next_offset, LogIndex(last.last_index + 1)
 
 
-def _ready(extents: Extents, compaction: Compaction, most: Offset, wall_ms: int) -> int:
+def _ready(extents: Extents, compaction: Compaction, most: Offset, wall_ms: int, quiet_ms: int) -> int:
     """How many of the oldest extents may go, as far as readers and the topic are concerned."""
-    newest = max((at for at in range(len(extents)) if extents[at].record_bytes), default=0)
-    for at in range(newest):
+    end = max((at for at in range(len(extents)) if extents[at].record_bytes), default=0)
+    if compaction.includes_newest and extents and extents.age_ms(extents[end], wall_ms) >= quiet_ms:
+        end += 1
+    for at in range(end):
         extent = extents[at]
         if extent.next_offset > most or extents.age_ms(extent, wall_ms) < compaction.min_lag_ms:
             return at
-    return newest
+    return end
 
 
 class Compactor:

@@ -52,3 +52,9 @@ def tombstones_of_moved_keys_expire(patch: Patch) -> None:
     def settings(original: Any, *rest: Any) -> Any:
         found = original(*rest)
         return found and replace(found, has_moved_keys=False)
+
+
+@mutant(AREA, READING, "test_the_last_tombstone_of_a_quiet_partition_removes_the_value_and_expires")
+def newest_batch_never_compacted(patch: Patch) -> None:
+    """The newest batch is never compacted, so that the last tombstone of a quiet partition removes nothing"""
+    patch.setattr(reconciler, "COMPACTED_END", 1 << 30)

@@ -197,3 +197,18 @@ def test_tombstones_and_exact_times_stay_once_partitions_were_added() -> None:
         assert list(table.read(0)) == [0, 1, 2, 3]
         rows = table.fetch(table.lead, 0).batches
         assert [row.wall_ms for row in rows for _ in values(row)][:3] == written[:3]
+
+
+def test_the_last_tombstone_of_a_quiet_partition_removes_the_value_and_expires() -> None:
+    with made(cleanup_policy="compact", max_compaction_lag_ms=1_000, delete_retention_ms=20_000) as table:
+        table.put(0, b"address")
+        table.put(0, None)
+        table.until(lambda: table.group(table.lead, GROUP).folding.readable_before == 2, 30)
+        assert table.read(0) == {1: b""}
+        table.pass_time(30)
+        assert {table.group(number, GROUP).folding.base.records for number in table.nodes} == {0}  # type: ignore[union-attr]
+        fetched = table.fetch(table.lead, 0)
+        assert (fetched.batches, fetched.next_offset) == ([], 2)
+        last_index = table.group(table.lead, GROUP).node.last_index
+        table.pass_time(30)
+        assert table.group(table.lead, GROUP).node.last_index == last_index, "the partition is idle"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from raftmq.ids import LogIndex, Offset
@@ -9,7 +11,7 @@ from raftmq.replica.compaction import LITTLE_BYTES, LITTLE_MS, Compaction, plan_
 from raftmq.replica.log import Extents
 from tests.storage.build import LogBuilder
 
-EAGER = Compaction(min_dirty_percent=0)
+EAGER = Compaction(min_dirty_percent=0, includes_newest=False)
 
 
 def extents(*sizes: int) -> Extents:
@@ -29,7 +31,16 @@ def plan(found: Extents, wanted: Compaction = EAGER, **changes: int) -> tuple[in
     return plan_fold(found, wanted, **given)  # type: ignore[arg-type]
 
 
-def test_all_goes_but_the_newest_batch() -> None:
+def test_the_newest_batch_goes_once_the_partition_is_quiet() -> None:
+    found, wanted = extents(*[10] * 5), Compaction(max_lag_ms=1)
+    assert plan(found, wanted, little_ms=LITTLE_MS, wall_ms=5_000 + LITTLE_MS - 1) == (4, 5)
+    assert plan(found, wanted, little_ms=LITTLE_MS, wall_ms=5_000 + LITTLE_MS) == (5, 6)
+    assert plan(found, wanted, most=4) == (4, 5)
+    assert plan(found, wanted, folded=5) is None
+    assert plan(Extents(), wanted) is None
+
+
+def test_the_newest_batch_stays_in_an_older_cluster() -> None:
     found = extents(*[10] * 5)
     assert plan(found) == (4, 5)
     assert plan(found, folded=3) == (4, 5)
@@ -68,9 +79,9 @@ def test_a_replica_that_is_behind_gets_its_entries_by_appends_up_to_a_limit() ->
 )
 def test_much_of_it_has_to_be_new(base_bytes: int, percent: int, is_worth_it: bool) -> None:
     found = extents(*[1_000] * 5)
-    wanted = Compaction(min_dirty_percent=percent)
+    wanted = replace(EAGER, min_dirty_percent=percent)
     assert (plan(found, wanted, base_bytes=base_bytes) is not None) is is_worth_it
-    assert plan(found, Compaction(min_dirty_percent=percent, max_lag_ms=99_000), base_bytes=base_bytes) == (4, 5)
+    assert plan(found, replace(wanted, max_lag_ms=99_000), base_bytes=base_bytes) == (4, 5)
 
 
 def test_little_waits_for_a_moment() -> None:
@@ -84,4 +95,4 @@ def test_the_time_between_a_backup_and_its_restore_does_not_count() -> None:
     found = extents(*[10] * 5)
     found.restored_ms = 90_000
     assert plan(found, Compaction(min_lag_ms=20_000, min_dirty_percent=0)) is None
-    assert plan(found, Compaction(min_lag_ms=10_000, min_dirty_percent=0)) == (Offset(4), LogIndex(5))
+    assert plan(found, replace(EAGER, min_lag_ms=10_000)) == (Offset(4), LogIndex(5))
