@@ -44,7 +44,7 @@ def collect(readings: Readings, assembly: NodeCore, outcomes: Outcomes) -> None:
             counted[queue_id] = labels, group.counters
             violations[labels] += _is_violated(replica, group, known.name)
             if is_led:
-                _count(records, offsets, labels, machine, group)
+                _count(records, offsets, labels, replica, group)
                 breakers[(*labels, "open")] += group.breaker_until > log_tick
                 breakers[(*labels, "trying")] += 0 < group.breaker_until <= log_tick
         if replica.can_serve():
@@ -61,13 +61,14 @@ def collect(readings: Readings, assembly: NodeCore, outcomes: Outcomes) -> None:
             readings.put(metrics.QUEUE_SETTLED, count, *labels, outcome.name.lower())
 
 
-def _count(records: Sums, offsets: Sums, place: Place, machine: PartitionMachine, group: QueueGroup) -> None:
+def _count(records: Sums, offsets: Sums, place: Place, replica: Replica, group: QueueGroup) -> None:
     counts = GroupCounts.of(group)
+    unseen = replica.extents.hidden.visible(counts.frontier, replica.machine.next_offset)
     for state in STATES:
         records[(*place, state)] += getattr(counts, state)
     records[(*place, "done")] += counts.done
-    records[(*place, "unseen")] += machine.next_offset - counts.frontier
-    offsets[place] += machine.next_offset - counts.start - counts.counters[QueueCounter.HIDDEN]
+    records[(*place, "unseen")] += unseen
+    offsets[place] += counts.frontier + unseen - counts.start - counts.counters[QueueCounter.HIDDEN]
 
 
 def _is_violated(replica: Replica, group: QueueGroup, name: str) -> bool:

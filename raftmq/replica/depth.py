@@ -6,7 +6,8 @@ appended. Pure.
 
 The depth is what lies between *low* and the end of the leader's log, committed or not. Low is the log's start, or where
 the slowest group is (``ConsumedPositions``). So without groups a limit bounds what is kept, like retention, but at the
-moment of each append; with groups it bounds how far consumers may fall behind.
+moment of each append; with groups it bounds how far consumers may fall behind. Transaction markers and aborted records
+do not count (``hidden``), nor does the compacted part of the log.
 
 A queue group may have a limit of its own, on what it has before it (``group_depth``): a batch needs room there, too.
 
@@ -16,6 +17,7 @@ every replica, after each entry, the log from its start on is within the limit o
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -75,6 +77,18 @@ class Depth:
 
 def measured(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
     """The depth from `low` to `end`; `in_flight`: bytes that are appended and not in `extents` yet."""
+    if not extents.hidden:
+        return _of_offsets(extents, low, end, in_flight, wall_ms)
+    low = Offset(extents.hidden.skip(low))
+    if low >= end:
+        return Depth(0, 0, 0)
+    hidden, hidden_bytes = extents.hidden.between(low, end)
+    whole = _of_offsets(extents, low, end, in_flight, wall_ms)
+    return Depth(whole.records - hidden, max(0, whole.bytes - hidden_bytes), whole.age_ms)
+
+
+def _of_offsets(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
+    """As ``measured``, but every offset counts as a record."""
     size = extents.record_bytes
     for extent in extents:
         if extent.next_offset > low:
@@ -91,10 +105,16 @@ def start_that_fits(
 ) -> Offset:
     """The log start from which on what there is, `in_flight` and the batch that wants in, is within `limit`, with a
     little to spare. `end`: after that batch. It may lie within a batch: the rest of one that is too large stays."""
-    start = low
-    if limit.max_records:
-        start = max(start, Offset(end - limit.max_records + limit.max_records // SPARE))
-    left, most = extents.record_bytes + in_flight, limit.max_bytes - limit.max_bytes // SPARE
+    records, most = limit.max_records - limit.max_records // SPARE, limit.max_bytes - limit.max_bytes // SPARE
+    if extents.hidden.visible(low, end) < end - low:  # the arithmetic below takes every offset for a record
+        wanted = replace(limit, max_records=records, max_bytes=most)
+
+        def fits(start: int) -> bool:
+            return measured(extents, Offset(start), end, in_flight, wall_ms).beyond(wanted) is None
+
+        return Offset(low + bisect_left(range(low, end), True, key=fits))
+    start = max(low, Offset(end - records)) if records else low
+    left = extents.record_bytes + in_flight
     for extent in extents:
         too_old = limit.max_age_ms > 0 and extents.age_ms(extent, wall_ms) > limit.max_age_ms
         if extent.next_offset > start and not too_old:
@@ -226,7 +246,7 @@ class DepthLimiter:
             start = min(end, start_that_fits(limit, extents, low, after, in_flight, wall_ms))
             if room.kept_from is not None and start > max(room.kept_from, log_start):
                 raise self._full(batch, room, full)  # the oldest may not go
-            room.overflows.drop(self._group, limit.overflow, start - low)
+            room.overflows.drop(self._group, limit.overflow, extents.hidden.visible(low, start))
             self._start = start
             return start
         elif limit.overflow is Overflow.SAMPLE and depth.beyond(limit, SAMPLED_UP_TO) is None:
@@ -337,7 +357,7 @@ class QueueGroupDepth:
     def depth(self, extents: Extents, end: Offset, in_flight: int, wall_ms: int) -> Depth:
         """As ``measured``, of this group. Its bytes are those of the log there, by its share of the records."""
         state = self.state
-        records = max(0, self.known + end - state.frontier)
+        records = max(0, self.known + extents.hidden.visible(state.frontier, end))
         if not records:
             return Depth(0, 0, 0)
         if self.counts_leased:
@@ -349,7 +369,7 @@ class QueueGroupDepth:
 
     def fitting(self, extents: Extents, end: Offset) -> int | None:
         """How many records are within the limit by number and size, with nothing to spare; None: all that count."""
-        records = self.known + end - self.state.frontier
+        records = self.known + extents.hidden.visible(self.state.frontier, end)
         most = min(records, self.limit.max_records or records)
         if self.limit.max_bytes and (size := self.depth(extents, end, 0, 0).bytes):
             most = min(most, records * self.limit.max_bytes // size)

@@ -12,6 +12,7 @@ from raftmq.ports import Anchor
 from raftmq.raft.types import Entry, EntryKind
 from raftmq.records.entry import CorruptEntry, LogEntry, chain_follows, seal
 from raftmq.records.membership import encode_membership
+from raftmq.replica.hidden import HiddenOffsets
 
 if TYPE_CHECKING:
     from raftmq.replica.replica import Replica
@@ -374,7 +375,7 @@ class Extent:
 class Extents:
     """The applied entries of one log that are still on disk. Applied ones only: they are never truncated."""
 
-    __slots__ = ("_extents", "record_bytes", "restored_ms", "size")
+    __slots__ = ("_extents", "hidden", "record_bytes", "restored_ms", "size")
 
     def __init__(self) -> None:
         self.restored_ms = 0
@@ -384,6 +385,7 @@ class Extents:
         """Bytes of all of them."""
         self.record_bytes = 0
         """Those of entries with records."""
+        self.hidden = HiddenOffsets()
 
     def __len__(self) -> int:
         return len(self._extents)
@@ -404,6 +406,7 @@ class Extents:
         )
         self.size += size
         self.record_bytes += record_bytes
+        self.hidden.add(entry)
         if len(self._extents) > EXTENTS_MAX:
             self._join()
 
@@ -419,6 +422,8 @@ class Extents:
             self.size -= self._extents[gone].size
             self.record_bytes -= self._extents[gone].record_bytes
             gone += 1
+        if gone:
+            self.hidden.drop_below(self._extents[gone - 1].next_offset)
         del self._extents[:gone]
 
     def releasable(self, gone: int, needed_from: LogIndex, held_bytes_max: int) -> int:

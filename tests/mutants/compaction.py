@@ -10,6 +10,7 @@ from raftmq.replica import compaction
 from raftmq.replica.base import FoldOrder
 from raftmq.replica.depth import ConsumedPositions
 from raftmq.replica.folding import Folding
+from raftmq.replica.hidden import HiddenOffsets
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "compaction"
@@ -58,3 +59,9 @@ def tombstones_of_moved_keys_expire(patch: Patch) -> None:
 def newest_batch_never_compacted(patch: Patch) -> None:
     """The newest batch is never compacted, so that the last tombstone of a quiet partition removes nothing"""
     patch.setattr(reconciler, "COMPACTED_END", 1 << 30)
+
+
+@mutant(AREA, "tests/replica/test_hidden.py", "test_an_aborted_transaction_adds_no_records_bytes_or_age")
+def aborted_records_count_as_depth(patch: Patch) -> None:
+    """Aborted records and transaction markers count against depth limits"""
+    patch.setattr(HiddenOffsets, "add", lambda self, entry: None)

@@ -122,7 +122,7 @@ class Activity:
         self.rates = rates
         usage, last = self.measure(), self._usage
         self._usage = usage
-        queues = {key: self._sample(key, group, machine) for key, group, machine, _ in self._led_queues()}
+        queues = {key: self._sample(key, group, replica) for key, group, _, replica in self._led_queues()}
         self._trends.add(now, queues)
         spread = self._traffic.acknowledgement.spread()
         values = {
@@ -206,11 +206,12 @@ class Activity:
         found: dict[int, monitoring_pb2.QueueActivity] = {}
         for key, group, machine, replica in self._led_queues():
             known, counts = image.queue_groups[key[0]], GroupCounts.of(group)
-            sample = self._sample(key, group, machine)
+            sample = self._sample(key, group, replica)
+            unseen = replica.extents.hidden.visible(counts.frontier, machine.next_offset)
             part = monitoring_pb2.QueueActivity(
                 topic=image.groups[replica.id][0], group=known.name, paused=known.settings.paused, ready=counts.ready,
                 waiting=counts.waiting, leased=counts.leased, delayed=counts.delayed, parked=counts.parked,
-                unseen=machine.next_offset - counts.frontier, parked_lately=self._trends.parked_lately(key, sample),
+                unseen=unseen, parked_lately=self._trends.parked_lately(key, sample),
                 open_breakers=int(group.breaker_until > log_tick_now(replica, machine, self._clock)),
             )  # fmt: skip
             if unattended_ms := self._trends.unattended_ms(key, sample, tick):
@@ -219,14 +220,14 @@ class Activity:
                 add_queue(found[known.id], part)
         return list(found.values())
 
-    def _sample(self, key: tuple[int, int], group: QueueGroup, machine: PartitionMachine) -> QueueSample:
+    def _sample(self, key: tuple[int, int], group: QueueGroup, replica: Replica) -> QueueSample:
         parked, recent = len(group.parked.offsets), list[int]()
         if not self._trends.knows(key):
             now_ms = self._clock.wall_ms()
             letters = map(group.parked.get, islice(group.offsets_in(RecordState.PARKED), LETTERS_DATED))
             ages = ((now_ms - letter.wall_ms) // INTERVAL_MS for letter in letters if letter is not None)
             recent = [age for age in ages if age < SAMPLES]
-        ready = group.ready + machine.last_stable_offset - group.frontier
+        ready = group.ready + replica.extents.hidden.visible(group.frontier, replica.machine.last_stable_offset)
         return QueueSample(parked, ready > 0 and not group.leases.outstanding, group.closed + parked, recent)
 
     def _led_queues(self) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:

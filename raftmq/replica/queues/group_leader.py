@@ -181,8 +181,8 @@ class QueueGroupLeader:
     @property
     def ready(self) -> int:
         """Messages that are ready or unseen."""
-        state = self.state
-        return 0 if state is None else state.ready + self.leader.next_offset - state.frontier
+        state, hidden = self.state, self.leader.extents.hidden
+        return 0 if state is None else state.ready + hidden.visible(state.frontier, self.leader.next_offset)
 
     def _leave(self, worker: str) -> None:
         """The calls of a worker end with nothing, also those with a grant in flight, and it loses its place."""
@@ -340,10 +340,10 @@ class QueueGroupLeader:
 
     def depth(self) -> GroupDepth:
         """How many records are in which state, as applied here."""
-        machine, state = self.leader.machine, self.state
+        machine, state, hidden = self.leader.machine, self.state, self.leader.extents.hidden
         if state is None:
-            return GroupDepth(None, machine.next_offset - machine.log_start_offset)
-        depth = GroupDepth(machine.queues.depth(self.queue), machine.next_offset - state.frontier)
+            return GroupDepth(None, hidden.visible(machine.whole_from, machine.next_offset))
+        depth = GroupDepth(machine.queues.depth(self.queue), hidden.visible(state.frontier, machine.next_offset))
         until = state.breaker_until
         if not until:
             return depth

@@ -196,7 +196,7 @@ class Sweeper:
         if kept is None:
             return None
         if not has_room(state):
-            kept = max(0, kept - (self._leader.next_offset - state.frontier))
+            kept = max(0, kept - self._leader.extents.hidden.visible(state.frontier, self._leader.next_offset))
         arriving = max(0, min(horizon, self._group.lookahead.covered(state)) - state.frontier)
         places = (state.dispatch.ready, state.waiting)
         if arriving + sum(len(place) - place.count_from(horizon) for place in places) <= kept:
