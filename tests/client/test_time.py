@@ -45,6 +45,21 @@ async def test_a_wait_that_would_end_too_late_is_not_begun(cluster: FakeCluster)
             await client.admin.list_topics(timeout_ms=60_000)
 
 
+@pytest.mark.parametrize("idempotent", [True, False])
+async def test_an_attempt_that_runs_out_of_time_does_not_hide_why_the_others_were_refused(
+    cluster: FakeCluster, client: Client, clock: LoopClock, idempotent: bool
+) -> None:
+    cluster.create("t")
+    cut_short = Fault(bare=grpc.StatusCode.DEADLINE_EXCEEDED, first=lambda: clock.advance(20))
+    cluster.script("Produce", Fault(refuse=errors.QueueFull("full", retry_after_ms=1)), cut_short)
+    async with client.producer(
+        "t", idempotent=idempotent, delivery_timeout_ms=20_000, request_timeout_ms=30_000
+    ) as producer:
+        with pytest.raises(errors.DeadlineExceeded, match="last: QUEUE_FULL: full") as late:
+            await producer.send(b"a")
+    assert (late.value.metadata["last_reason"], late.value.outcome) == ("QUEUE_FULL", errors.Outcome.UNKNOWN)
+
+
 @pytest.mark.parametrize(("judge", "asked_ms"), [(may_retry_read, 20_000), (may_retry_write, 60_000)])
 async def test_a_node_that_says_nothing_has_its_share_where_another_may_be_asked(
     clock: LoopClock, judge: RetryCheck, asked_ms: int
