@@ -37,7 +37,7 @@ _log = structlog.get_logger(__name__)
 REST_LOOK_MS = 60_000
 """How often groups without members are looked for."""
 TIME_PASSES_MS = 3_600_000
-"""A new leader knows no later time than that of the last entry: so much of a group's rest is lost to it at most."""
+"""A leader that has just restarted knows only the time of the last entry, so it loses at most this much time."""
 EXPIRING_RETRY_MS = 100
 """When a member that is being expired should call again."""
 INTERVAL_S = 0.2

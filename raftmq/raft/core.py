@@ -92,6 +92,8 @@ class Core:
         self.heard_commit: LogIndex | None = None
         """The highest commit index that a leader has named to this process, whether the log reaches so far or not."""
         self.leader: ReplicaId | None = None
+        self.led_until = LONG_AGO
+        """The last tick at which the term of the log's last entry is known to have had its leader."""
         self.snapshot_ordered_in: tuple[Term, int] = (Term(0), 0)
         """The term of the last order to install a snapshot, and its admission."""
         self.outbox = PendingReady()
@@ -283,6 +285,7 @@ class Core:
         self.leader = leader
         self._quick_elections = 0
         self._leader_seen = self._timer_start = self.now
+        self._note_led(self.now)
         if self._timer_length < self.config.election_timeout:
             self.draw_timer()
 
@@ -298,6 +301,8 @@ class Core:
         self._quick_elections = 0
 
     def forget_leader(self) -> None:
+        if self.leader is not None:
+            self._note_led(self.now if self.leader == self.me else self.host_contact(self.leader))
         self.leader = None
         self._leader_seen = LONG_AGO
 
@@ -307,7 +312,12 @@ class Core:
             return LONG_AGO
         self._leader_seen = max(self._leader_seen, self.host_contact(self.leader))
         self._timer_start = max(self._timer_start, self._leader_seen)
+        self._note_led(self.now if self.leader == self.me else self._leader_seen)
         return self._leader_seen
+
+    def _note_led(self, at: Tick) -> None:
+        if self.log.last_term == self.term:
+            self.led_until = max(self.led_until, at)
 
     def campaign_allowed(self) -> bool:
         """What the host says to an election here and now."""

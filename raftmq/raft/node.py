@@ -495,6 +495,11 @@ class RaftNode(Forcing):
         return self._core.heard_commit
 
     @property
+    def led_until(self) -> Tick:
+        """Until when the previous leader is known to have led. A new leader continues the log's clock from there."""
+        return self._core.led_until
+
+    @property
     def applied_index(self) -> LogIndex:
         return self._core.applied_index
 

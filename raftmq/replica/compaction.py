@@ -63,7 +63,7 @@ class Compaction:
     """Partitions were added to the topic, so a key may have records in several of them. Readers then take the record
     with the latest append time. A tombstone is never removed, because the value that it hides may be in another
     partition, where nothing replaces it."""
-    includes_newest: bool = True
+    includes_newest: bool = False
     """Whether the cluster version allows the newest batch of a partition to be compacted."""
 
 

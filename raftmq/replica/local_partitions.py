@@ -362,11 +362,12 @@ class LocalPartitions(PartitionReader):
             which = "no other replica" if to is None else f"node {to} has no replica that"
             raise PreconditionFailed(f"{which} is in sync: leadership stays here", field="to_node_id")
         target: ReplicaId = max(fit, key=lambda member: (group.node.match_index(member), -member.node))
+        self.replicas.maintenance.checkpoint_clock(group, self._clock.tick(), self._clock.wall_ms(), hands_over=True)
+        self.replicas.touch(group_id)
         try:
             group.node.transfer_leadership(target, self._clock.tick())
         except raft.RaftRefusal as refusal:
             raise PreconditionFailed(str(refusal), field="to_node_id") from None
-        self.replicas.touch(group_id)
         return target.node
 
     def led_groups(self) -> list[GroupId]:

@@ -10,7 +10,7 @@ from raftmq.frozen import frozen
 from raftmq.ids import GroupId, LogIndex, Offset, Tick
 from raftmq.ports import Anchor
 from raftmq.raft.types import Entry, EntryKind
-from raftmq.records.entry import CorruptEntry, LogEntry, chain_follows, seal
+from raftmq.records.entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, seal
 from raftmq.records.membership import encode_membership
 from raftmq.replica.hidden import HiddenOffsets
 
@@ -23,8 +23,9 @@ MAX_DRIFT_MS = 60_000
 class LogClock:
     """The two clocks that a leader writes into its log. State machines know no other time.
 
-    *Log tick*: elapsed milliseconds of led time, continued from the last entry. It stands still while there is no
-    leader, so whatever is measured in it (producer expiry, leases) can only last longer than asked, never shorter.
+    *Log tick*: the milliseconds for which the group has had a leader. It stands still while there is none, so whatever
+    is measured in it (producer expiry, leases) can only last longer than asked, never shorter. A new leader continues
+    it from the last entry, plus the time that it saw the previous leader lead after that (``LogEnd.start_term``).
 
     *Wall stamp*: Unix milliseconds, never falling within a log. A term begins with the time that most nodes agree on
     (``NodeHeartbeats.plausible_wall``), and goes on by the time that has passed since. Where the leader's own clock is
@@ -96,6 +97,14 @@ class LogEnd:
         self._end = self._at(last)
         self._clock: LogClock | None = None
         self._earlier_jumps = 0
+        self._now = Tick(0)
+        self._stamp_seen: Tick | None = None
+        """When this process first had the log's newest log tick. The leader had stamped it by then."""
+        self._term_tick = 0
+        """The log tick at which the last term that this replica led began."""
+        self.checkpoints_from: int | None = None
+        """The same, if this process may have missed time before that term (``checkpoints``). None: it has led before,
+        or it is the log's first leader."""
 
     def _at(self, last: LogEntry | None) -> _End:
         if last is not None:
@@ -118,10 +127,25 @@ class LogEnd:
         """How often the wall clock was not believed, in all terms that this replica led."""
         return self._earlier_jumps + (0 if self._clock is None else self._clock.jumps)
 
-    def start_term(self, now: Tick, wall_ms: int) -> None:
-        """This node leads from here on. The clock outlives the term: what was proposed in it is sealed with it."""
+    def set_clock(self, now: Tick) -> None:
+        """Set the local time at which the next entries are sealed."""
+        self._now = now
+        if self._stamp_seen is None:
+            self._stamp_seen = now
+
+    def start_term(self, now: Tick, wall_ms: int, led_until: Tick) -> None:
+        """This node leads from here on. The clock outlives the term: what was proposed in it is sealed with it.
+
+        An idle leader writes no entries, but its log tick runs. It stamped the last entry before this process had that
+        entry, and was still leading at `led_until`. So its log tick advanced by at least the time between the two, and
+        the new term begins that much later. Both ends are read from this node's monotonic clock, so no timer fires
+        early, whatever the wall clocks say. The term's first entry carries the result to the other replicas.
+        """
         self._earlier_jumps = self.clock_jumps
-        self._clock = LogClock(now, wall_ms, self._end.log_tick, self._end.wall_ms)
+        idle_ms = 0 if self._stamp_seen is None else max(0, led_until - self._stamp_seen)
+        self._term_tick = self._end.log_tick + idle_ms
+        self.checkpoints_from = self._term_tick if self._clock is None and self._end.chain != CHAIN_START else None
+        self._clock = LogClock(now, wall_ms, self._term_tick, self._end.wall_ms)
 
     def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
         """(log tick, wall stamp) for a draft made now. Leader only; drafts are proposed in the order stamped."""
@@ -140,6 +164,8 @@ class LogEnd:
             sealed = payload
         else:
             sealed = self._seal_own(entry)
+        if sealed.log_tick != self._end.log_tick or sealed.kind is EntryKind.NOOP:
+            self._stamp_seen = self._now
         self._end = _after(sealed)
         return sealed
 
@@ -149,6 +175,8 @@ class LogEnd:
         draft = _draft(entry)
         # Not the clock's newest stamp: entries that were stamped before may follow, and stamps never fall.
         log_tick, wall_ms = draft.stamp or (self._end.log_tick, self._end.wall_ms)
+        if entry.kind is EntryKind.NOOP:
+            log_tick = max(log_tick, self._term_tick)
         return seal(
             previous_chain=self._end.chain,
             index=entry.index,

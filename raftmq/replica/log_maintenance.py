@@ -41,6 +41,7 @@ from raftmq.partition.message_ids import Window
 from raftmq.partition.queues.machine import Queues
 from raftmq.ports import WriteOp
 from raftmq.raft.errors import RaftRefusal
+from raftmq.replica.checkpoints import is_checkpoint_due, tick_draft
 from raftmq.replica.compaction import Compaction, Compactor
 from raftmq.replica.depth import ConsumedPositions, Overflows
 from raftmq.replica.liveness import NodeHeartbeats
@@ -283,8 +284,28 @@ class LogMaintenance:
         return [
             group_id
             for group_id, group in sorted(item for item in self._hosted.items() if item[1].leadership is not None)
-            if self._propose(group, self._retention.get(group_id), now, wall_ms) or self._compact(group, now, wall_ms)
+            if self._propose(group, self._retention.get(group_id), now, wall_ms)
+            or self._compact(group, now, wall_ms)
+            or self.checkpoint_clock(group, now, wall_ms)
         ]
+
+    def checkpoint_clock(self, group: Replica, now: Tick, wall_ms: int, *, hands_over: bool = False) -> bool:
+        """Propose a clock checkpoint if one is due (``checkpoints``), and return whether it was proposed. Coordinators
+        have no tick command, so theirs is a trim that removes nothing."""
+        if not group.can_serve():
+            return False
+        stamp = group.stamp(now, wall_ms)
+        if not is_checkpoint_due(group, stamp[0], hands_over=hands_over):
+            return False
+        if isinstance(group.machine, PartitionMachine):
+            draft = tick_draft(stamp)
+        else:
+            draft = trim_draft(group.machine, TrimCommand(Offset(0)), stamp)
+        try:
+            group.propose_command(draft, lambda _: None)
+        except RaftRefusal:
+            return False
+        return True
 
     def _compact(self, group: Replica, now: Tick, wall_ms: int) -> bool:
         if group.id not in self.compactor.settings or not group.can_serve():

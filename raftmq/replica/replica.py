@@ -212,6 +212,11 @@ class Replica:
         """How often the wall clock was too far off to be believed while this replica led."""
         return self._end.clock_jumps
 
+    @property
+    def checkpoints_from(self) -> int | None:
+        """See ``LogEnd.checkpoints_from``."""
+        return self._end.checkpoints_from
+
     def voters(self) -> tuple[ReplicaId, ...]:
         return self.node.membership.voters_in_order
 
@@ -261,6 +266,7 @@ class Replica:
             return
         self._now, self._wall_ms = now, wall_ms
         self.node.set_clock(now)
+        self._end.set_clock(now)
         try:
             self._take_all(outbox)
             if self._snapshot is not None:
@@ -331,7 +337,7 @@ class Replica:
         self._seen = seen
         self._fail_commands("leadership was lost", but_of=ready.term if ready.role is Role.LEADER else None)
         if ready.role is Role.LEADER and (changed_term or not was_leader):
-            self._end.start_term(self._now, self._wall_ms)
+            self._end.start_term(self._now, self._wall_ms, self.node.led_until)
             self._replication.start_term()
         self._owner.leadership_changed(self)
 

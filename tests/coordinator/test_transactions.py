@@ -11,7 +11,15 @@ from google.protobuf.message import Message
 
 from raftmq.access.callers import ANONYMOUS
 from raftmq.consumer_groups.types import TopicPartition
-from raftmq.errors import DeadlineExceeded, FencedProducer, NotLeader, NotReady, RaftmqError, TransactionAborted
+from raftmq.errors import (
+    DeadlineExceeded,
+    FencedProducer,
+    NotLeader,
+    NotReady,
+    QueueFull,
+    RaftmqError,
+    TransactionAborted,
+)
 from raftmq.ids import GroupId, NodeId, Offset, ProducerId, Term
 from raftmq.metadata.topics import TRANSACTIONS_TOPIC, AlterTopic, CreateTopic
 from raftmq.observe import metrics
@@ -194,6 +202,26 @@ def test_a_transaction_that_takes_too_long_is_aborted(cluster: Cluster) -> None:
     assert cluster.read() == ["last"]
     with pytest.raises(TransactionAborted):
         cluster.end(slow, commit=True)
+
+
+def test_an_aborted_transaction_leaves_room_in_a_partition_under_any_leader(cluster: Cluster) -> None:
+    leader = cluster.leader()
+    altered = cluster.do(leader, cluster.at(leader).alter_topic(AlterTopic("orders", {"max_depth_records": 3}), 20_000))
+    cluster.pass_time(SETTLES_S)
+    transaction = cluster.take_over()
+    for value in "abc":
+        cluster.produce(value, transaction)
+    cluster.end(transaction, commit=False)
+    cluster.pass_time(SETTLES_S)
+    cluster.produce("one")
+    for number in cluster.nodes:
+        cluster.restart(number)
+    cluster.leader(altered.partitions[0].group)
+    cluster.pass_time(SETTLES_S)
+    cluster.produce("two")
+    cluster.produce("three")
+    with pytest.raises(QueueFull):
+        cluster.produce("four")
 
 
 def test_sequences_begin_anew_with_each_transaction(cluster: Cluster) -> None:

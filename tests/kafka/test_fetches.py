@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import struct
 from types import SimpleNamespace
 from typing import Any
 
@@ -110,3 +111,19 @@ async def test_clients_learn_once_what_was_aborted_and_end_where_nothing_is_deci
     assert all(one.with_aborted for one in partition.asked)
     aborted = [{"producer_id": 5, "first_offset": 2}, {"producer_id": 4, "first_offset": 4}]
     assert found.get("aborted_transactions") == (aborted if isolation else None)
+
+
+class CompactedAway:
+    """A partition that ends at offset 9, and whose records log compaction has all removed."""
+
+    async def call(self, _method: str, _request: broker_pb2.FetchRequest, _within_ms: int) -> broker_pb2.FetchResponse:
+        return broker_pb2.FetchResponse(high_watermark=9, last_stable_offset=9, next_offset=9)
+
+
+async def test_an_empty_batch_moves_a_client_past_a_gap_at_the_end() -> None:
+    view: Any = SimpleNamespace(cluster=SimpleNamespace(image=image_of()))
+    session: Any = CompactedAway()
+    (topic,) = (await FetchHandler(view).fetch(request(1, 1 << 20, 0), 12, session))["responses"]
+    (partition,) = topic["partitions"]
+    base_offset, last_offset_delta, count = struct.unpack(">q15xi30xi", partition["records"])
+    assert (base_offset + last_offset_delta, count) == (8, 0)

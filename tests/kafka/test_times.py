@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from raftmq.ids import GroupId, LogIndex, Offset, Term
-from raftmq.kafka.times import SKEW_MS, NewestRecords, Read, first_since
+from raftmq.kafka.times import SKEW_MS, NewestRecords, Read, first_since, last_batch
 from raftmq.ports import BatchRow
 from raftmq.records.base import encode_record, record_key, sparse_batches
 from raftmq.records.batch import check_batch, make_batch
@@ -139,3 +139,12 @@ async def test_looking_ends_where_nothing_is_left() -> None:
 
     assert await first_since(read, Offset(0), Offset(9), 5) is None
     assert await NewestRecords().find(GroupId(7), read, Offset(0), Offset(9)) is None
+
+
+@pytest.mark.parametrize("removed", [0, 1, 500])
+async def test_the_last_batch_is_found_before_a_gap_at_the_end(removed: int) -> None:
+    left, read = compacted([1_000 * number for number in range(1, 50)], Random(1))
+    last = await last_batch(read, Offset(0), Offset(49 + removed))
+    assert last is not None
+    assert (last.next_offset - 1, last.wall_ms) == left[-1]
+    assert await last_batch(read, Offset(49), Offset(49 + removed)) is None

@@ -6,14 +6,16 @@ from dataclasses import replace
 from typing import Any
 
 from raftmq.controller import reconciler
-from raftmq.replica import compaction
+from raftmq.replica import checkpoints, compaction
 from raftmq.replica.base import FoldOrder
 from raftmq.replica.depth import ConsumedPositions
 from raftmq.replica.folding import Folding
 from raftmq.replica.hidden import HiddenOffsets
+from raftmq.replica.log import LogEnd
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "compaction"
+TIMERS = "tests/replica/test_timers.py"
 READING = "tests/replica/test_compacted_reading.py"
 
 
@@ -65,3 +67,27 @@ def newest_batch_never_compacted(patch: Patch) -> None:
 def aborted_records_count_as_depth(patch: Patch) -> None:
     """Aborted records and transaction markers count against depth limits"""
     patch.setattr(HiddenOffsets, "add", lambda self, entry: None)
+
+
+@mutant(AREA, TIMERS, "test_a_partition_without_timers_writes_nothing")
+def timers_restart_with_each_leader(patch: Patch) -> None:
+    """A new leader continues the log tick from the last entry, so that idle time is lost"""
+
+    @instead(patch, LogEnd, "start_term")
+    def start(original: Any, self: LogEnd, now: int, wall_ms: int, _led_until: int) -> None:
+        original(self, now, wall_ms, -(1 << 60))
+
+
+@mutant(AREA, TIMERS, "test_time_without_a_leader_does_not_count")
+def timers_run_without_a_leader(patch: Patch) -> None:
+    """A new leader counts the time during which the partition had no leader"""
+
+    @instead(patch, LogEnd, "start_term")
+    def start(original: Any, self: LogEnd, now: int, wall_ms: int, _led_until: int) -> None:
+        original(self, now, wall_ms, now)
+
+
+@mutant(AREA, TIMERS, "test_repeated_restarts_of_all_nodes_do_not_stop_a_lease")
+def no_clock_checkpoints(patch: Patch) -> None:
+    """An idle leader never writes its log tick, so that repeated restarts stop all timers"""
+    patch.setattr(checkpoints, "UNRECORDED_MIN_MS", 1 << 40)

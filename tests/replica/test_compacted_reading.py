@@ -58,7 +58,7 @@ class Table(Partition):
         groups = [self.group(number, GROUP) for number in self.nodes]
         return all(
             group.folding.base is not None
-            and group.folding.base.before == group.machine.next_offset - 1
+            and group.folding.base.before == group.machine.next_offset
             and not group.folding.is_due(group)
             for group in groups
         )
@@ -88,7 +88,7 @@ def table() -> Iterator[Table]:
 def test_readers_begin_anywhere_and_find_the_newest_of_each_key(table: Table) -> None:
     written = [table.put(number % KEYS, b"%d" % number) for number in range(40)]
     table.until(table.compacted, 120)
-    newest = {offset: b"%d" % offset for offset in range(39 - KEYS, 40)}
+    newest = {offset: b"%d" % offset for offset in range(40 - KEYS, 40)}
     for offset in range(41):
         assert table.read(offset) == {at: value for at, value in newest.items() if at >= offset}
     follower = table.others(table.lead)[0]
@@ -111,16 +111,16 @@ def test_deleted_records_leave_the_base_on_every_node(table: Table) -> None:
     bases = {table.group(number, GROUP).folding.base for number in table.nodes}
     (base,) = bases
     assert base is not None
-    assert (base.log_start, base.records) == (12, 7)
+    assert (base.log_start, base.records) == (12, 8)
     assert delete(table, 20) == 20
-    table.until(lambda: all(table.group(number, GROUP).row.anchor.offset == 20 for number in table.nodes), 60)
+    table.pass_time(5)
     assert {table.group(number, GROUP).folding.base.records for number in table.nodes} == {0}  # type: ignore[union-attr]
     table.put(1, b"again")
     assert table.read(20) == {20: b"again"}
 
 
 def test_what_is_too_old_goes_where_the_topic_says_so_too() -> None:
-    with made(cleanup_policy="compact_delete", retention_ms=300_000) as table:
+    with made(cleanup_policy="compact_delete", retention_ms=300_000, min_dirty_percent=0) as table:
         for number in range(10):
             table.put(number, b"%d" % number)
             table.pass_time(10)
@@ -144,7 +144,7 @@ def test_turned_off_compaction_leaves_what_there_is(table: Table) -> None:
     for number in range(20, 30):
         table.put(number % KEYS, b"%d" % number)
     table.pass_time(120)
-    assert list(table.read(0)) == list(range(15, 30))
+    assert list(table.read(0)) == list(range(16, 30))
     changes = {"retention_ms": 60_000}
     table.do(leader, table.at(leader).alter_topic(AlterTopic("orders", changes), 20_000))
     table.pass_time(200)
@@ -196,7 +196,7 @@ def test_tombstones_and_exact_times_stay_once_partitions_were_added() -> None:
         table.pass_time(20)
         assert list(table.read(0)) == [0, 1, 2, 3]
         rows = table.fetch(table.lead, 0).batches
-        assert [row.wall_ms for row in rows for _ in values(row)][:3] == written[:3]
+        assert [row.wall_ms for row in rows for _ in values(row)] == written
 
 
 def test_the_last_tombstone_of_a_quiet_partition_removes_the_value_and_expires() -> None:

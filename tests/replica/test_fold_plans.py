@@ -11,7 +11,7 @@ from raftmq.replica.compaction import LITTLE_BYTES, LITTLE_MS, Compaction, plan_
 from raftmq.replica.log import Extents
 from tests.storage.build import LogBuilder
 
-EAGER = Compaction(min_dirty_percent=0, includes_newest=False)
+EAGER = Compaction(min_dirty_percent=0)
 
 
 def extents(*sizes: int) -> Extents:
@@ -32,7 +32,7 @@ def plan(found: Extents, wanted: Compaction = EAGER, **changes: int) -> tuple[in
 
 
 def test_the_newest_batch_goes_once_the_partition_is_quiet() -> None:
-    found, wanted = extents(*[10] * 5), Compaction(max_lag_ms=1)
+    found, wanted = extents(*[10] * 5), Compaction(max_lag_ms=1, includes_newest=True)
     assert plan(found, wanted, little_ms=LITTLE_MS, wall_ms=5_000 + LITTLE_MS - 1) == (4, 5)
     assert plan(found, wanted, little_ms=LITTLE_MS, wall_ms=5_000 + LITTLE_MS) == (5, 6)
     assert plan(found, wanted, most=4) == (4, 5)

@@ -25,12 +25,13 @@ from raftmq.partition.machine import PartitionMachine
 from raftmq.partition.queues.commands import Drop, Hold, Overflowed
 from raftmq.partition.queues.group import Now
 from raftmq.raft.errors import RaftRefusal
+from raftmq.replica.checkpoints import tick_draft
 from raftmq.replica.depth import QueueGroupDepth, rooms
 from raftmq.replica.log import Extents
 from raftmq.replica.manager import ReplicaManager
 from raftmq.replica.queues.local_queues import LocalQueues
 from raftmq.replica.queues.lookahead import WAITING_MAX
-from raftmq.replica.queues.queue_leader import QueueLeader, tick_draft
+from raftmq.replica.queues.queue_leader import QueueLeader
 from raftmq.replica.queues.records import pack_held
 from raftmq.replica.replica import Replica
 

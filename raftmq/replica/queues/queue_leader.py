@@ -35,6 +35,7 @@ from raftmq.partition.queues.commands import QueueAnswer, QueueCommand, QueueOp,
 from raftmq.partition.transactions import is_seen
 from raftmq.ports import BatchRow, Clock
 from raftmq.raft import errors as raft
+from raftmq.replica.checkpoints import tick_draft
 from raftmq.replica.local_partitions import LocalPartitions
 from raftmq.replica.log import Extents, Proposal
 from raftmq.replica.partition_leader import OVERLOAD_RETRY_MS, AlreadyProcessed, PartitionLeader
@@ -71,11 +72,6 @@ IdleCallback = Callable[[RaftmqError | None], None]
 """Called once: with None while no entry is in flight, or with the error that says why that will not be."""
 OnParked = Callable[[GroupId, QueueId], None]
 """Called with a partition and a group that has dead letters to be sent there."""
-
-
-def tick_draft(stamp: tuple[int, int]) -> Proposal:
-    """An entry that only lets time pass."""
-    return Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand()), stamp=stamp)
 
 
 def log_tick_now(replica: Replica, machine: PartitionMachine, clock: Clock) -> int:
