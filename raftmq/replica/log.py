@@ -133,16 +133,17 @@ class LogEnd:
         if self._stamp_seen is None:
             self._stamp_seen = now
 
-    def start_term(self, now: Tick, wall_ms: int, led_until: Tick) -> None:
+    def start_term(self, now: Tick, wall_ms: int, led_until: Tick | None = None) -> None:
         """This node leads from here on. The clock outlives the term: what was proposed in it is sealed with it.
 
         An idle leader writes no entries, but its log tick runs. It stamped the last entry before this process had that
         entry, and was still leading at `led_until`. So its log tick advanced by at least the time between the two, and
         the new term begins that much later. Both ends are read from this node's monotonic clock, so no timer fires
         early, whatever the wall clocks say. The term's first entry carries the result to the other replicas.
+        `led_until` is None if nothing is known of a previous leader.
         """
         self._earlier_jumps = self.clock_jumps
-        idle_ms = 0 if self._stamp_seen is None else max(0, led_until - self._stamp_seen)
+        idle_ms = 0 if self._stamp_seen is None or led_until is None else max(0, led_until - self._stamp_seen)
         self._term_tick = self._end.log_tick + idle_ms
         self.checkpoints_from = self._term_tick if self._clock is None and self._end.chain != CHAIN_START else None
         self._clock = LogClock(now, wall_ms, self._term_tick, self._end.wall_ms)

@@ -75,7 +75,7 @@ def timers_restart_with_each_leader(patch: Patch) -> None:
 
     @instead(patch, LogEnd, "start_term")
     def start(original: Any, self: LogEnd, now: int, wall_ms: int, _led_until: int) -> None:
-        original(self, now, wall_ms, -(1 << 60))
+        original(self, now, wall_ms)
 
 
 @mutant(AREA, TIMERS, "test_time_without_a_leader_does_not_count")

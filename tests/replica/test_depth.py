@@ -19,9 +19,10 @@ from raftmq.raft.types import EntryKind
 from raftmq.records.batch import CheckedBatch, check_batch, make_batch
 from raftmq.records.entry import LogEntry
 from raftmq.replica.append import Ack, Acks
-from raftmq.replica.depth import Depth, DepthContext, DepthLimiter, Overflows, measured, start_that_fits
+from raftmq.replica.depth import DepthContext, DepthLimiter, Overflows
 from raftmq.replica.local_partitions import LocalPartitions
 from raftmq.replica.log import Extents, Proposal
+from raftmq.replica.measuring import Depth, measured, start_that_fits
 from raftmq.settings import DepthLimit, Overflow, TopicSettings
 from raftmq.sim.invariants import log
 from raftmq.v1 import types_pb2

@@ -14,8 +14,9 @@ from raftmq.raft.types import EntryKind
 from raftmq.records.batch import BATCH_VERSION, FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, TRANSACTION_VERSION
 from raftmq.records.entry import LogEntry
 from raftmq.replica import hidden
-from raftmq.replica.depth import Depth, QueueGroupDepth, measured, start_that_fits
+from raftmq.replica.depth import QueueGroupDepth
 from raftmq.replica.log import Extents
+from raftmq.replica.measuring import Depth, measured, start_that_fits
 from raftmq.settings import DepthLimit, Overflow
 from raftmq.v1 import types_pb2
 from tests.storage.build import sealed
