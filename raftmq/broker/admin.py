@@ -63,7 +63,7 @@ class AdminService:
         topic = await self._view.cluster.create_topic(
             CreateTopic(
                 request.name, request.partitions, request.replication_factor, TopicSettings(**settings), groups,
-                request.leader_node_id, request.despite_absent_nodes,
+                request.leader_node_id,
             ),
             context.within(_timeout_ms(request)),
             validate_only=request.validate_only,

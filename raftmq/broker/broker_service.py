@@ -298,7 +298,7 @@ class _Page:
         return kept, end if more else None
 
 
-API_LEVEL = 13
+API_LEVEL = 14
 """What clients may ask for: `GetServerInfoResponse.api_level` says how it grows, and what each level brought."""
 
 

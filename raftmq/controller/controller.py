@@ -58,6 +58,8 @@ IMAGE_VERSION = "raftmq.controller/ImageVersion"
 ENSURE_SECRET = "raftmq.controller/EnsureSecret"  # noqa: S105  the name of a method
 ANSWERED_BY = 0.9
 """The fraction of its caller's time after which ``create_topic`` answers at the latest."""
+ELECTION_ROUNDS = 3
+"""The number of election timeouts after which a partition without a leader counts as unavailable."""
 NAME_SHOWN = 100
 """The most characters of a method's name that an error repeats."""
 
@@ -159,7 +161,7 @@ class Controller:
         self._expect_nodes(spec.replication_factor or self._policy.replication_factor)
 
         def create(image: MetadataImage) -> Sequence[Event]:
-            return topics.create_topic(image, spec, self._policy)
+            return topics.create_topic(image, spec, self._policy, self._unreachable(image))
 
         partitions = spec.partitions or self._policy.partitions
         return await self._set_topic(spec.name, create, partitions, timeout_ms, validate_only)
@@ -170,7 +172,7 @@ class Controller:
         self._leading()
 
         def alter(image: MetadataImage) -> Sequence[Event]:
-            return topics.alter_topic(image, request, self._policy, self._host.wall_ms())
+            return topics.alter_topic(image, request, self._policy, self._host.wall_ms(), self._unreachable(image))
 
         known = self.image.topics.get(request.name)
         more = 0 if request.partitions is None or known is None else request.partitions - len(known.partitions)
@@ -199,6 +201,21 @@ class Controller:
             if isinstance(event, events.TopicCreated | events.PartitionsAdded):
                 await self._led(name, event.partitions, deadline)
         return topic
+
+    def _unreachable(self, image: MetadataImage) -> list[NodeId]:
+        """Return the nodes that seem to be down. The metadata fences a node only after its session has timed out."""
+        replicas, timeout_ms = self._host.replicas, self._config.timeouts.election_timeout_ms
+        return [
+            number
+            for number, node in image.nodes.items()
+            if replicas.silence(number) > timeout_ms or replicas.heartbeats.is_dead(node.id)
+        ]
+
+    async def wait_for_leaders(self) -> None:
+        """Wait until every partition has a leader, or for as long as an election should take."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ELECTION_ROUNDS * self._config.timeouts.election_timeout_ms / 1000):
+                await self._capacity.led(list(self.image.groups))
 
     def _expect_nodes(self, wanted: int) -> None:
         """Raise NotReady if too few nodes have registered, and configured nodes have yet to register for the first

@@ -91,8 +91,9 @@ class Operations:
         )
 
     async def drain_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
+        in_sync = await self._in_sync_after_elections()
         return await self._begin(
-            lambda image, now: operations.drain_node(image, node, self._in_sync(image), now), timeout_ms, validate_only
+            lambda image, now: operations.drain_node(image, node, in_sync(image), now), timeout_ms, validate_only
         )
 
     async def remove_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
@@ -121,8 +122,9 @@ class Operations:
         answered = known.id if known is not None else ReplicaId(node, StoreId(0))
         if known is not None:
             answered = await self._who(known.peer_host, known.peer_port, "node_id")
+        in_sync = await self._in_sync_after_elections()
         return await self._begin(
-            lambda image, now: operations.repair_node(image, node, answered, self._in_sync(image), now),
+            lambda image, now: operations.repair_node(image, node, answered, in_sync(image), now),
             timeout_ms,
             validate_only,
         )
@@ -203,6 +205,26 @@ class Operations:
 
     def _in_sync(self, image: MetadataImage) -> dict[GroupId, tuple[NodeId, ...]]:
         return {group: self._host.in_sync(group) for group in image.groups if self._host.leader_of(group) is not None}
+
+    async def _in_sync_after_elections(self) -> Callable[[MetadataImage], operations.InSync]:
+        """Wait for elections in progress, and return a function like ``_in_sync``.
+
+        Where applications create queues all the time, some partition is always in its first election, and must not
+        block an operation on a whole node. So a partition that is created during the wait counts as in sync on the
+        nodes that are up. It is empty, and a move waits for its leader anyway.
+        """
+        first_new = self._controller.image.next_group_id
+        await self._controller.wait_for_leaders()
+
+        def in_sync(image: MetadataImage) -> operations.InSync:
+            known = self._in_sync(image)
+            up = {node.id for node in image.nodes.values() if not node.fenced}
+            for group in map(GroupId, range(first_new, image.next_group_id)):
+                if not known.get(group) and (found := image.partition(group)) is not None:
+                    known[group] = tuple(replica.node for replica in found[1].replicas if replica in up)
+            return known
+
+        return in_sync
 
     # -- driving -----------------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 
 import structlog
 
-from raftmq.ids import CONTROLLER_GROUP, GroupId, LogIndex
+from raftmq.ids import CONTROLLER_GROUP, GroupId, LogIndex, ReplicaId
 from raftmq.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.metadata.maps import touched
 from raftmq.partition.message_ids import Window
@@ -136,7 +136,7 @@ class Reconciler:
         if image is not self._newest:
             before, self._newest = self._newest, image
             self._compare(image, self._concerned(before, image))
-        pause_s = self._create_some()
+        pause_s = self._create_some(image)
         if not self._missing:
             self._done = image
         elif self._next is None:
@@ -178,14 +178,14 @@ class Reconciler:
                     deleted.append(group_id)
         replicas.forget(deleted)
 
-    def _create_some(self) -> float:
+    def _create_some(self, image: MetadataImage) -> float:
         """Create as many replicas as a short time allows. Return for how many seconds the node should then do other
         work: as long as this took, and longer if the node is late with other work already."""
         now = asyncio.get_running_loop().time
         began, created = now(), list[GroupId]()
         while self._missing and len(created) < CREATED_AT_ONCE and now() - began < SLICE_S:
             topic, partition = self._missing.pop(next(iter(self._missing)))
-            self._create(topic, partition)
+            self._create(image, topic, partition)
             created.append(partition.group)
         if created:
             _log.info("created replicas", count=len(created), first=created[0], last=created[-1])
@@ -197,7 +197,7 @@ class Reconciler:
         if self._newest is not None:
             self.follow(self._newest)
 
-    def _create(self, topic: TopicRecord, partition: PartitionRecord) -> None:
+    def _create(self, image: MetadataImage, topic: TopicRecord, partition: PartitionRecord) -> None:
         """Create a replica. It is always assigned to this node's very disk: assignments name node *and* store.
 
         Only the replicas that a group begins with are given its first configuration. A replica that is added later has
@@ -206,15 +206,26 @@ class Reconciler:
         me = self._replicas.me
         assert self._new_from is not None
         is_first = partition.moves == 0 and me in partition.replicas
+        first_leader = self._first_leader(image, partition)
         self._replicas.create(
             partition.group,
             Membership(frozenset(partition.replicas if is_first else ())),
-            eager=is_first and partition.replicas[0] == me,
+            eager=is_first and first_leader == me,
             is_new=partition.group >= self._new_from,
             kind=topic.kind,
         )
-        if is_first and partition.replicas[0] != me:
-            self._replicas.elections.leave_to(partition.group, partition.replicas[0])
+        if is_first and first_leader != me:
+            self._replicas.elections.leave_to(partition.group, first_leader)
+
+    def _first_leader(self, image: MetadataImage, partition: PartitionRecord) -> ReplicaId:
+        """Return the replica that campaigns at once in a new partition: the preferred leader, or the next replica if
+        that node is down. This only saves an election timeout, so it is safe for nodes to disagree."""
+
+        def is_up(replica: ReplicaId) -> bool:
+            node = image.nodes.get(replica.node)
+            return node is not None and not node.fenced and not self._replicas.heartbeats.is_dead(replica)
+
+        return next(filter(is_up, partition.replicas), partition.replicas[0])
 
 
 def _is_gone(group_id: GroupId, image: MetadataImage) -> bool:

@@ -2,7 +2,7 @@
 
 **Replicas** of a new partition are chosen by these rules, the most important first: they are on distinct nodes; they
 are in as many racks as possible; racks and nodes hold equally many replicas, counting those that they hold already; and
-preferred leaders are spread evenly over the nodes.
+preferred leaders are spread evenly over the nodes. A node that is down gets a replica only if there are too few others.
 
 **Leadership** moves back to the preferred replica only if that replica is in sync, and its node is not fenced and has
 had an unbroken session for `SESSION_MIN_MS`.
@@ -16,12 +16,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 from math import lcm
 
 from raftmq.errors import NotEnoughReplicas
 from raftmq.frozen import frozen
 from raftmq.ids import GroupId, LogIndex, NodeId, ReplicaId
 from raftmq.metadata.image import Load, MetadataImage, is_vacant, taken
+from raftmq.raft.membership import majority
 from raftmq.raft.types import Membership
 
 
@@ -40,13 +42,35 @@ Assignment = tuple[ReplicaId, ...]
 """Replicas of a partition in order of preference."""
 
 
+def eligible(
+    nodes: Sequence[Candidate], replication_factor: int, unreachable: Collection[NodeId] = ()
+) -> list[Candidate]:
+    """Return the nodes that ``place`` should choose from: those that are up, and as many others as are still missing.
+
+    A partition works with a majority of its replicas, so a node that is down does not stop the creation of a topic.
+    The node creates its replicas when it returns, and catches up like any follower that was down.
+
+    `unreachable` lists the nodes that seem to be down but are not fenced yet. They are avoided, but count as up for the
+    majority, because the suspicion may be wrong. Raises NotEnoughReplicas if no majority of the replicas would be up.
+    """
+    fenced = sorted(node.id.node for node in nodes if node.fenced)
+    live, needed = len(nodes) - len(fenced), majority(replication_factor)
+    if live < needed:
+        raise NotEnoughReplicas(
+            f"a partition with {replication_factor} replicas needs {needed} nodes that are up, not {live}"
+            + (f" (nodes {fenced} are down)" if fenced else "")
+        )
+    ranked = sorted(nodes, key=lambda node: (node.fenced, node.id.node in unreachable, node.id))
+    reachable = sum(not node.fenced and node.id.node not in unreachable for node in nodes)
+    return [replace(node, fenced=False) for node in ranked[: max(reachable, replication_factor)]]
+
+
 def place(
     nodes: Sequence[Candidate], partitions: int, replication_factor: int, already: Mapping[NodeId, Load]
 ) -> list[Assignment]:
     """Choose nodes for the replicas of `partitions` new partitions. Nodes that are not in `already` hold no replicas.
 
-    Raises NotEnoughReplicas if fewer than `replication_factor` nodes are live (not fenced): with a replica on a fenced
-    node, a partition would tolerate one failure less from the start.
+    Raises NotEnoughReplicas if fewer than `replication_factor` nodes are live (not fenced).
     """
     assert partitions >= 1
     assert replication_factor >= 1

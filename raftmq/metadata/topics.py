@@ -10,18 +10,18 @@ decision after the other, and only after it has applied its whole log.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import field, replace
 from typing import Any
 
 from raftmq.access.rules import is_own
 from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownTopic
 from raftmq.frozen import frozen
-from raftmq.ids import GroupId, PartitionId, ReplicaId
+from raftmq.ids import GroupId, NodeId, PartitionId, ReplicaId
 from raftmq.metadata.checks import check_name, check_range
 from raftmq.metadata.events import Event, PartitionAssigned, PartitionsAdded, TopicAltered, TopicCreated, TopicDeleted
 from raftmq.metadata.image import MetadataImage, TopicRecord
-from raftmq.metadata.placement import Candidate, led_by, place
+from raftmq.metadata.placement import Candidate, eligible, led_by, place
 from raftmq.metadata.queue_groups import first_groups
 from raftmq.raft.membership import majority
 from raftmq.records.state import TopicKind
@@ -70,8 +70,6 @@ class CreateTopic:
     """Created with the topic: name and settings of each."""
     leader: int = 0
     """The node that is to lead all partitions, if it may get replicas. 0: leaders are spread."""
-    despite_absent_nodes: bool = False
-    """It is enough that as many nodes are live as have to be in sync."""
 
 
 @frozen
@@ -89,11 +87,15 @@ class AlterTopic:
     """The request is refused unless the topic has this version. 0: any version will do."""
 
 
-def create_topic(image: MetadataImage, request: CreateTopic, policy: TopicPolicy) -> list[Event]:
+def create_topic(
+    image: MetadataImage, request: CreateTopic, policy: TopicPolicy, unreachable: Collection[NodeId] = ()
+) -> list[Event]:
     """Create a topic with its queue groups, and choose the nodes for its replicas.
 
+    `unreachable` lists the nodes that seem to be down but are not fenced yet: see ``placement.eligible``.
+
     Raises InvalidArgument, AlreadyExists, PreconditionFailed (more replicas than nodes, or more topics or partitions
-    than the cluster may have) or NotEnoughReplicas (more replicas than live nodes).
+    than the cluster may have) or NotEnoughReplicas (too few nodes are up for a majority of the replicas).
     """
     check_name(request.name)
     if request.name in image.topics:
@@ -117,8 +119,7 @@ def create_topic(image: MetadataImage, request: CreateTopic, policy: TopicPolicy
         )
     _check_total(image, partitions, policy)
     candidates = _candidates(image)
-    needed = settings.min_in_sync_replicas if request.despite_absent_nodes else replicas
-    placed = place(_with_absent(candidates, replicas, needed), partitions, replicas, image.loads)
+    placed = place(eligible(candidates, replicas, unreachable), partitions, replicas, image.loads)
     placed = led_by(request.leader, candidates, placed)
     created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
     if not request.queue_groups:
@@ -132,15 +133,13 @@ def create_internal_topic(
 ) -> list[Event]:
     """Create the topic that stores consumer groups, or transactions. Returns no events if it exists.
 
-    Each partition gets one replica on each node that is not drained, but at most `replicas`. Only a majority of these
-    nodes has to be live, so that consumers need not wait for a fenced node: that node receives its replicas when it is
-    back. Raises NotEnoughReplicas.
+    Each partition gets one replica on each node that is not drained, but at most `replicas`. Raises NotEnoughReplicas.
     """
     if INTERNAL_TOPICS[kind] in image.topics:
         return []
     staying = _candidates(image)
     replicas = min(replicas, len(staying))
-    staying = _with_absent(staying, replicas, majority(replicas))
+    staying = eligible(staying, replicas)
     # A few dozen names that differ only in a number hash to every second partition. So nodes are chosen for the even
     # partitions first, then for the odd ones: this spreads the partitions in use evenly over the nodes.
     in_turn = [*range(0, partitions, 2), *range(1, partitions, 2)]
@@ -155,15 +154,6 @@ def _candidates(image: MetadataImage) -> list[Candidate]:
     return [Candidate(node.id, node.rack, node.fenced) for node in image.nodes.values() if not node.leaving]
 
 
-def _with_absent(nodes: list[Candidate], replicas: int, needed: int) -> list[Candidate]:
-    """Where too few of `nodes` are live for `replicas`, but `needed` are: as many fenced ones as it takes may get
-    replicas, too."""
-    live = [node for node in nodes if not node.fenced]
-    if not needed <= len(live) < replicas:
-        return nodes
-    return live + [replace(node, fenced=False) for node in nodes if node.fenced][: replicas - len(live)]
-
-
 def _assigned(
     image: MetadataImage, placed: Sequence[Sequence[ReplicaId]], first: int = 0
 ) -> tuple[PartitionAssigned, ...]:
@@ -174,7 +164,13 @@ def _assigned(
     )
 
 
-def alter_topic(image: MetadataImage, request: AlterTopic, policy: TopicPolicy, wall_ms: int = 0) -> list[Event]:
+def alter_topic(
+    image: MetadataImage,
+    request: AlterTopic,
+    policy: TopicPolicy,
+    wall_ms: int = 0,
+    unreachable: Collection[NodeId] = (),
+) -> list[Event]:
     """Alter the settings of a topic, or give it more partitions. Returns no events if the topic has all that already.
 
     The name and the replication factor cannot be altered: another replication factor requires moving data, not only a
@@ -199,11 +195,16 @@ def alter_topic(image: MetadataImage, request: AlterTopic, policy: TopicPolicy, 
     settings = with_defaults(replace(topic.settings, **changes), policy, topic.replicas)
     altered: list[Event] = [] if settings == topic.settings else [TopicAltered(topic.topic_id, settings)]
     wanted = len(topic.partitions) if request.partitions is None else request.partitions
-    return altered + _add_partitions(image, topic, wanted, policy, wall_ms)
+    return altered + _add_partitions(image, topic, wanted, policy, wall_ms, unreachable)
 
 
 def _add_partitions(
-    image: MetadataImage, topic: TopicRecord, wanted: int, policy: TopicPolicy, wall_ms: int
+    image: MetadataImage,
+    topic: TopicRecord,
+    wanted: int,
+    policy: TopicPolicy,
+    wall_ms: int,
+    unreachable: Collection[NodeId],
 ) -> list[Event]:
     """Give `topic` as many partitions as `wanted`. The replicas of the new partitions are placed like those of a new
     topic; the partitions that are there stay on their nodes."""
@@ -217,7 +218,8 @@ def _add_partitions(
         return []
     check_range(wanted, 1, policy.partitions_max, "partitions")
     _check_total(image, wanted - present, policy)
-    placed = place(_candidates(image), wanted - present, topic.replicas, image.loads)
+    nodes = eligible(_candidates(image), topic.replicas, unreachable)
+    placed = place(nodes, wanted - present, topic.replicas, image.loads)
     return [PartitionsAdded(topic.topic_id, _assigned(image, placed, present), wall_ms)]
 
 

@@ -70,7 +70,7 @@ def _first(
 
 async def _create(call: Call, name: str, settings: QueueSettings, label: Label) -> None:
     """One partition, led by this node: a client of SQS talks to one address, so nothing has to be forwarded.
-    Programs make queues as they go, and must not stop for a node that is away."""
+    `despite_absent_nodes` is for a controller that still runs an older release."""
     request = admin_pb2.CreateTopicRequest(
         name=name, partitions=1, max_batch_bytes=BATCH_BYTES, sqs_settings=label.text,
         leader_node_id=call.parts.cluster.node_id, despite_absent_nodes=True,

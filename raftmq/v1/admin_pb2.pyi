@@ -81,8 +81,8 @@ class CreateTopicRequest(_message.Message):
     is away or drained. 0: leaders are spread over the nodes.
     """
     despite_absent_nodes: _builtins.bool
-    """Where fewer nodes are live than the topic has replicas, but as many as have to be in sync: nodes that are away get the other
-    replicas when they are back, and until then the topic bears fewer failures. Unset: NOT_ENOUGH_REPLICAS.
+    """Has no effect from API level 14 on: a topic is always created if a majority of its replicas can be placed on nodes that are up,
+    and nodes that are down get the other replicas when they return. Earlier levels do so only if this is set.
     """
     @_builtins.property
     def timeout(self) -> _duration_pb2.Duration:

@@ -1361,6 +1361,7 @@ class GetServerInfoResponse(_message.Message):
     `only_existing_group` and `reuse_attempt_id` of ReceiveRequest.
     `sqs_settings` of topics, `leader_node_id` and `despite_absent_nodes` of CreateTopicRequest.
     CreateAccessKey, DeleteAccessKey, ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
+    14: topics are created, and partitions added, while a minority of their replicas is down.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

@@ -419,25 +419,6 @@ async def test_a_move_task_outlives_its_node_and_leaves_later_messages(
     assert bodies(await other.receive("dead", wait=20)) == ["later"]
 
 
-@pytest.mark.slow
-async def test_queues_are_made_while_a_node_is_away(cluster: LocalCluster, sqs: Speaker, client: raftmq.Client) -> None:
-    async def is_missed() -> bool:
-        try:
-            await client.admin.create_topic("log", validate_only=True, timeout_ms=1_000)
-        except raftmq.errors.RaftmqError as error:
-            return isinstance(error, raftmq.errors.NotEnoughReplicas)
-        return False
-
-    await cluster.kill(NodeId(3))
-    await until(is_missed)
-    await sqs.send(await sqs.create("orders"), "x")
-    await cluster.start(NodeId(3))
-    await cluster.wait_ready()
-    await cluster.kill(NodeId(1))
-    async with speaking(cluster, 3) as returned:
-        assert bodies(await returned.receive("orders", wait=20)) == ["x"]
-
-
 async def test_the_example_with_boto3(cluster: LocalCluster) -> None:
     endpoint = f"http://127.0.0.1:{cluster.config.nodes[0].sqs_port}"
     said = await run([sys.executable, "sqs_orders.py", endpoint], EXAMPLES, AWS_EC2_METADATA_DISABLED="true")

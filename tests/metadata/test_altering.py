@@ -203,6 +203,9 @@ def test_limits_hold_for_topics_that_grow() -> None:
     assert caught.value.field == "partitions"
 
 
-def test_new_partitions_need_all_their_replicas() -> None:
+def test_new_partitions_need_a_majority_of_their_replicas() -> None:
+    one_down = IMAGE.replay(NodeFenced(NodeId(3)))
+    (added,) = alter_topic(one_down, AlterTopic("t", partitions=3), POLICY)
+    assert [sorted(replica.node for replica in partition.replicas) for partition in added.partitions] == [[1, 2, 3]]
     with pytest.raises(NotEnoughReplicas):
-        alter_topic(IMAGE.replay(NodeFenced(NodeId(3))), AlterTopic("t", partitions=3), POLICY)
+        alter_topic(one_down.replay(NodeFenced(NodeId(2))), AlterTopic("t", partitions=3), POLICY)

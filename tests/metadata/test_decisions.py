@@ -187,23 +187,22 @@ class TestCreateTopic:
         error = refused(THREE, replication_factor=4)
         assert (type(error), error.field) == (PreconditionFailed, "replication_factor")
 
-    def test_more_replicas_than_live_nodes(self) -> None:
-        image = THREE.replay(NodeFenced(NodeId(2)))
-        assert isinstance(refused(image), NotEnoughReplicas)
-        (event,) = topics.create_topic(image, CreateTopic("t", replication_factor=2), POLICY)
+    @pytest.mark.parametrize(("image", "unreachable"), [(THREE.replay(NodeFenced(NodeId(2))), []), (THREE, [2])])
+    def test_a_node_that_is_down_gets_no_replica_if_there_are_enough_others(self, image, unreachable) -> None:
+        (event,) = topics.create_topic(image, CreateTopic("t", replication_factor=2), POLICY, unreachable)
         assert isinstance(event, TopicCreated)
         assert {replica.node for partition in event.partitions for replica in partition.replicas} == {1, 3}
 
-    def test_despite_absent_nodes_as_many_must_be_live_as_have_to_be_in_sync(self) -> None:
-        image, wish = THREE.replay(NodeFenced(NodeId(2))), CreateTopic("t", 1, leader=3, despite_absent_nodes=True)
+    def test_a_majority_of_the_replicas_must_be_up(self) -> None:
+        image, wish = THREE.replay(NodeFenced(NodeId(2))), CreateTopic("t", 1, leader=3)
         (event,) = topics.create_topic(image, wish, POLICY)
         assert isinstance(event, TopicCreated)
         first, *others = (replica.node for replica in event.partitions[0].replicas)
         assert (first, sorted(others)) == (3, [1, 2])
-        strict = CreateTopic("t", settings=TopicSettings(min_in_sync_replicas=3), despite_absent_nodes=True)
-        for too_few, asked in ((image, strict), (image.replay(NodeFenced(NodeId(1))), wish)):
-            with pytest.raises(NotEnoughReplicas):
-                topics.create_topic(too_few, asked, POLICY)
+        assert topics.create_topic(image, CreateTopic("t", settings=TopicSettings(min_in_sync_replicas=3)), POLICY)
+        assert topics.create_topic(image, wish, POLICY, unreachable=[1, 3]), "a suspicion rejects nothing"
+        with pytest.raises(NotEnoughReplicas, match=r"needs 2 nodes that are up, not 1 \(nodes \[1, 2\] are down\)"):
+            topics.create_topic(image.replay(NodeFenced(NodeId(1))), wish, POLICY)
 
     def test_a_name_is_given_once(self) -> None:
         image = replayed(THREE, topics.create_topic(THREE, CreateTopic("t"), POLICY))
