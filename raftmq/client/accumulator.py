@@ -89,8 +89,8 @@ class ProducerBatch:
         self.outcome = Outcome.NOT_APPLIED
         """The strongest outcome of all attempts so far, in the order NOT_APPLIED, UNKNOWN, APPLIED."""
         self.last_error: RaftmqError | None = None
-        self.last_refusal: RaftmqError | None = None
-        """Why the last attempt was refused. An attempt that the end of the delivery time cuts short does not count."""
+        self.last_rejection: RaftmqError | None = None
+        """Why the last attempt was rejected. An attempt that the end of the delivery time cuts short does not count."""
         self.error: RaftmqError | None = None
         """Why the batch has failed for good."""
         # As the loop's ``create_future``, without a call of a Python function for each.

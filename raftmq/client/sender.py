@@ -303,8 +303,8 @@ class PartitionSender:
             if isinstance(error, MessageTooLarge):
                 await self._router.refresh_quietly(self._left_ms(batch))  # the topic's limit was probably lowered
             if not (isinstance(error, MessageTooLarge) and self._divide(batch)):
-                if isinstance(error, DeadlineExceeded) and batch.last_refusal is not None:
-                    error = too_late(batch.last_refusal, self._settings.delivery_timeout_ms)
+                if isinstance(error, DeadlineExceeded) and batch.last_rejection is not None:
+                    error = too_late(batch.last_rejection, self._settings.delivery_timeout_ms)
                 elif self._may_retry(batch, error) and not isinstance(error, UnknownProducer):  # the time is over
                     error = too_late(batch.last_error or error, self._settings.delivery_timeout_ms)
                 self._give_up(batch, error)
@@ -474,7 +474,7 @@ class PartitionSender:
             batch.note(error.outcome)
             batch.last_error = error
             if not isinstance(error, DeadlineExceeded) or timeout_ms == self._settings.request_timeout_ms:
-                batch.last_refusal = error if error.retry_after_ms and error.outcome is Outcome.NOT_APPLIED else None
+                batch.last_rejection = error if error.retry_after_ms and error.outcome is Outcome.NOT_APPLIED else None
             raise
         except asyncio.CancelledError:
             batch.note(Outcome.UNKNOWN)

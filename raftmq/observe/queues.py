@@ -44,7 +44,8 @@ def collect(readings: Readings, assembly: NodeCore, outcomes: Outcomes) -> None:
             counted[queue_id] = labels, group.counters
             violations[labels] += _is_violated(replica, group, known.name)
             if is_led:
-                _count(records, offsets, labels, replica, group)
+                hidden, _ = replica.extents.hidden.between(group.frontier, machine.next_offset)
+                _count(records, offsets, labels, machine, group, hidden)
                 breakers[(*labels, "open")] += group.breaker_until > log_tick
                 breakers[(*labels, "trying")] += 0 < group.breaker_until <= log_tick
         if replica.can_serve():
@@ -61,9 +62,12 @@ def collect(readings: Readings, assembly: NodeCore, outcomes: Outcomes) -> None:
             readings.put(metrics.QUEUE_SETTLED, count, *labels, outcome.name.lower())
 
 
-def _count(records: Sums, offsets: Sums, place: Place, replica: Replica, group: QueueGroup) -> None:
+def _count(
+    records: Sums, offsets: Sums, place: Place, machine: PartitionMachine, group: QueueGroup, hidden: int = 0
+) -> None:
+    """`hidden` is the number of transaction markers and aborted records that the group has yet to pass."""
     counts = GroupCounts.of(group)
-    unseen = replica.extents.hidden.visible(counts.frontier, replica.machine.next_offset)
+    unseen = machine.next_offset - counts.frontier - hidden
     for state in STATES:
         records[(*place, state)] += getattr(counts, state)
     records[(*place, "done")] += counts.done
