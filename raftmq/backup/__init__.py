@@ -2,9 +2,12 @@
 
 ``files``      the files of a backup: one for each partition, the metadata log, and a manifest that is written last
 ``taking``     reads the data from a running cluster, checks it and writes the backup
+``steps``      orders the steps of a transactional producer across all logs: pure
+``cut``        finds the index in each log at which all transactions are whole: pure
 ``offline``    reads the data from the disk of one stopped node instead
 ``contents``   reads a backup and checks that it is complete
 ``planning``   derives the new cluster's metadata from the old cluster's: pure
+``outcomes``   decides which of the transactions that are open in a backup are committed
 ``adapting``   ends in the restored logs what cannot go on: members of groups, open transactions
 ``restoring``  writes data directories for the nodes of the new cluster, while they are stopped
 
@@ -16,10 +19,13 @@ producers, message ids, queues. Then it copies each log up to the end recorded i
 entries never change. The metadata is read last.
 
 So a backup contains everything that was acknowledged before the backup began. Of later records, each partition has
-those that it held when its state was read. References between partitions stay valid: offsets of consumer groups are
+those that it held when it was read. References between partitions stay valid: offsets of consumer groups are
 read before the records that they refer to, a topic with dead letters is read before its dead-letter topic, and the next
-ids in the metadata are higher than all ids in use. Of a transaction over several partitions, some may have the records
-and others not: to have all of it everywhere, stop its producers for as long as the states are read.
+ids in the metadata are higher than all ids in use.
+
+**Transactions** span partitions, so states from different moments can disagree about them. The backup therefore rolls
+the states forward to a consistent cut; ``cut`` argues why each transaction is then whole or absent. A single disk has
+nothing to roll forward with; ``outcomes`` says what holds for it, and for the backups of older releases.
 
 **New disks.** A restored cluster is a new cluster. Its disks have ids that no disk had before. So no vote or
 acknowledgement of an old disk counts in it, and it does not accept an old node that comes back. All replicas of a

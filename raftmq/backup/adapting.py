@@ -1,9 +1,7 @@
-"""What is added to the logs of a backup, so that they fit the cluster that is restored from it.
+"""Entries that are appended to the logs of a backup, so that they fit the cluster that is restored from it.
 
-**Transactions.** The partitions of a backup were read one after the other. So the transactions that were open in one of
-them are aborted there, even if others have their end: of a partition, the new cluster has whole transactions. The same
-happens to what was open at the coordinators, whose clients could otherwise commit the rest of one. These were read
-last, and know every producer in its newest epoch.
+Every open transaction is ended in each participant, as ``outcomes`` has decided. Coordinators abort the transactions
+that they have not decided, because a client could otherwise commit the rest of one. Consumer groups lose their members.
 """
 
 from __future__ import annotations
@@ -11,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
+from raftmq.backup.outcomes import Outcomes
 from raftmq.consumer_groups import commands as groups
 from raftmq.consumer_groups.machine import GroupsMachine
 from raftmq.consumer_groups.types import TopicPartition
@@ -26,6 +25,7 @@ from raftmq.transactions.transaction import EPOCH_MAX, State
 
 CHANGES_AT_ONCE = 100
 """Changes in one log entry of a coordinator."""
+_ABORT_ALL = Outcomes()
 
 
 class Continued:
@@ -57,50 +57,70 @@ class Continued:
         return self.end
 
 
-def adapt(log: Continued, machine: LogMachine, ends: Mapping[TopicPartition, Offset]) -> None:
-    """Add to the log what `machine`, its state, needs in the new cluster. `ends`: see ``regrouped``."""
+def adapt(
+    log: Continued,
+    machine: LogMachine,
+    ends: Mapping[TopicPartition, Offset],
+    outcomes: Outcomes = _ABORT_ALL,
+    key: TopicPartition | None = None,
+) -> None:
+    """Append what the log of partition `key` needs in the new cluster. `machine` is its state, and is not modified. See
+    ``regrouped`` for `ends`."""
     match machine:
         case GroupsMachine():
-            for command in regrouped(machine, ends):
+            for command in regrouped(machine, ends, outcomes):
                 log.add(EntryKind.COMMAND, groups.version_of(command), groups.encode(command))
         case TransactionsMachine():
-            for aborts in _aborted(machine):
-                log.add(EntryKind.COMMAND, transactions.VERSION, transactions.encode(aborts))
+            changes = list(_coordinator_changes(machine, outcomes))
+            for first in range(0, len(changes), CHANGES_AT_ONCE):
+                some = transactions.Changes(tuple(changes[first : first + CHANGES_AT_ONCE]))
+                log.add(EntryKind.COMMAND, transactions.version_of(some), transactions.encode(some))
         case PartitionMachine():
             for producer_id, producer in sorted(machine.producers, key=lambda item: item[0]):
                 if producer.transaction is not None:
-                    end = transaction_end(producer_id, producer.epoch, 0, log.end.wall_ms, commit=False)
+                    commit = None if key is None else outcomes.commits.get((key, producer_id))
+                    epoch, number = commit or (producer.epoch, 0)
+                    end = transaction_end(producer_id, epoch, 0, log.end.wall_ms, commit=bool(commit), number=number)
                     log.add(EntryKind.DATA, end.version, end.header_bytes, end.payload, end.count)
 
 
-def _aborted(machine: TransactionsMachine) -> Iterator[transactions.Changes]:
-    """Abort what is open. An id in its last epoch would need another producer id: it is left to its time limit."""
-    names = [
-        name
-        for name in sorted(machine.unsettled)
-        if (known := machine.transactions[name]).state is State.OPEN and known.epoch + 1 < EPOCH_MAX
-    ]
-    for first in range(0, len(names), CHANGES_AT_ONCE):
-        some = names[first : first + CHANGES_AT_ONCE]
-        yield transactions.Changes(tuple((name, transactions.Abort(ProducerId(0))) for name in some))
+def _coordinator_changes(machine: TransactionsMachine, outcomes: Outcomes) -> Iterator[tuple[str, transactions.Change]]:
+    """Abort the open transactions, and forget the ids that disagree with their participants, so that their next users
+    get new producer ids. An id in its last epoch cannot be aborted without a new producer id, and is forgotten too."""
+    for name, row in sorted(machine.transactions.items()):
+        is_open = row.state is State.OPEN
+        if is_open:
+            yield name, transactions.Abort(ProducerId(0))
+        if name in outcomes.outdated or (is_open and row.epoch + 1 >= EPOCH_MAX):
+            if is_open:
+                yield name, transactions.Finish(row.producer_id, row.epoch)
+            elif row.ended is not None:
+                yield name, transactions.Finish(row.ended.producer_id, row.ended.epoch, row.ended.number)
+            yield name, transactions.Forget(machine.log_tick)
 
 
-def regrouped(machine: GroupsMachine, ends: Mapping[TopicPartition, Offset]) -> Iterator[groups.Changes]:
-    """Commands that adapt the consumer groups in `machine` to the new cluster. They remove all members, which would
-    otherwise keep their partitions until they expire. They also lower offsets that are beyond the end of the restored
-    partition, as consumers would otherwise skip the next records. What open transactions have committed is forgotten:
-    the backup may lack their ends, and the groups would wait for these for ever."""
-    changes: list[tuple[str, groups.Change]] = [
-        (name, groups.EndTransaction(producer_id, producer.epoch, commit=False))
-        for (name, producer_id), producer in sorted(machine.producers.items(), key=lambda item: item[0])
-        if name in machine.groups and machine.groups[name].pending.of(producer_id)
-    ]
+def regrouped(
+    machine: GroupsMachine, ends: Mapping[TopicPartition, Offset], outcomes: Outcomes = _ABORT_ALL
+) -> Iterator[groups.Changes]:
+    """Yield the commands that adapt the consumer groups in `machine` to the new cluster. They end open transactions.
+    They remove all members, which would otherwise keep their partitions until they expire. They also lower offsets that
+    are beyond `ends`, the ends of the restored partitions, as consumers would otherwise skip the next records."""
+    changes: list[tuple[str, groups.Change]] = []
+    offsets = {name: {key: one.position for key, one in group.offsets.items()} for name, group in machine.groups.items()}
+    for (name, producer_id), producer in sorted(machine.producers.items(), key=lambda item: item[0]):
+        if name not in machine.groups or not (pending := machine.groups[name].pending.of(producer_id)):
+            continue
+        commit = outcomes.commits.get((name, producer_id))
+        epoch, number = commit or (producer.epoch, 0)
+        changes.append((name, groups.EndTransaction(producer_id, epoch, bool(commit), epoch > producer.epoch, number)))
+        for key, position in pending.items() if commit else ():
+            offsets[name][key] = max(position, offsets[name].get(key, position), key=lambda one: one.offset)
     for name, group in sorted(machine.groups.items()):
         changes += [(name, groups.Expire(member_id, "the cluster was restored")) for member_id in sorted(group.members)]
         ahead = tuple(
-            (key, replace(committed.position, offset=ends[key]))
-            for key, committed in sorted(group.offsets.items())
-            if key in ends and committed.position.offset > ends[key]
+            (key, replace(position, offset=ends[key]))
+            for key, position in sorted(offsets[name].items())
+            if key in ends and position.offset > ends[key]
         )
         if ahead:
             changes.append((name, groups.SetOffsets(ahead)))

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import takewhile
 from pathlib import Path
 
 from raftmq.backup.files import (
@@ -19,6 +20,7 @@ from raftmq.backup.files import (
 from raftmq.consumer_groups.types import TopicPartition
 from raftmq.frozen import frozen
 from raftmq.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset, PartitionId
+from raftmq.machines import LogMachine, new_machine
 from raftmq.metadata.image import MetadataImage, PartitionRecord, TopicRecord
 from raftmq.metadata.machine import MetadataMachine
 from raftmq.partition.machine import PartitionMachine
@@ -69,6 +71,15 @@ class Held:
     topic: TopicRecord
     partition: PartitionRecord
     file: FileEntry
+    tail: FileEntry | None = None
+
+    @property
+    def key(self) -> TopicPartition:
+        return TopicPartition(self.topic.topic_id, self.partition.partition)
+
+    @property
+    def name(self) -> str:
+        return f"partition {self.partition.partition} of {self.topic.name}"
 
 
 @frozen
@@ -87,11 +98,7 @@ class Backup:
 
     def ends(self) -> dict[TopicPartition, Offset]:
         """For every partition with records the offset that the next record will get."""
-        ends = {
-            TopicPartition(held.topic.topic_id, held.partition.partition): _end(self.directory, held)
-            for held in self.partitions
-            if held.topic.kind is TopicKind.RECORDS
-        }
+        ends = {held.key: _end(self.directory, held) for held in self.partitions if held.topic.kind is TopicKind.RECORDS}
         return ends | {
             TopicPartition(self.metadata.image.topics[missing.topic].topic_id, PartitionId(missing.partition)): Offset(
                 0
@@ -118,6 +125,7 @@ def open_backup(directory: Path) -> Backup:
     except PoisonEntry as error:
         raise NoBackup(f"this raftmq is older than the cluster that was backed up: {error}") from error
     problems = {GroupId(missing.group): missing.problem for missing in manifest.missing}
+    tails = {GroupId(file.group): file for file in manifest.tails}
     held: list[Held] = []
     missing: list[MissingPartition] = []
     left_out: list[TopicRecord] = []
@@ -127,7 +135,7 @@ def open_backup(directory: Path) -> Backup:
             continue
         for partition in topic.partitions:
             if partition.group in files:
-                held.append(Held(topic, partition, files[partition.group]))
+                held.append(Held(topic, partition, files[partition.group], tails.get(partition.group)))
             else:
                 why = problems.get(partition.group, NOT_THERE)
                 missing.append(MissingPartition(partition.group, topic.name, partition.partition, why))
@@ -138,7 +146,7 @@ class PartitionParts:
     """Reads one partition from a backup. Its methods raise DamagedBackup if the file is damaged or incomplete."""
 
     def __init__(self, directory: Path, held: Held, generation: Generation) -> None:
-        self._name = f"partition {held.partition.partition} of {held.topic.name}"
+        self._name = held.name
         self._parts = read_parts(directory, held.file)
         self._state: list[SnapshotState] = []
         head = next(self._parts, None)
@@ -169,6 +177,58 @@ class PartitionParts:
             for state in self._state:
                 self.snapshot.take(state)
             self.snapshot.take(self._end)
+
+
+def read_tail(directory: Path, held: Held) -> Iterator[tuple[LogEntry, ...]]:
+    """Yield the entries between a partition's state and the cut, part by part. Raises DamagedBackup."""
+    if held.tail is None:
+        return
+    head = next(read_parts(directory, held.file), None)
+    if not isinstance(head, SnapshotHead):
+        raise DamagedBackup(f"{held.name} does not begin with its head")
+    index, chain = head.meta.index, head.chain
+    for part in _entries_of(read_parts(directory, held.tail, is_tail=True)):
+        entries = tuple(entry for entry in part.entries if entry.index <= held.tail.last_index)
+        for entry in entries:
+            if entry.index != index + 1 or not chain_follows(chain, entry):
+                raise DamagedBackup(f"{held.name}: entry {entry.index} does not continue the log")
+            index, chain = entry.index, entry.chain
+        if entries:
+            yield entries
+    if index != held.tail.last_index:
+        raise DamagedBackup(f"{held.name}: the log ends before entry {held.tail.last_index}")
+
+
+def read_entries(directory: Path, held: Held) -> Iterator[LogEntry]:
+    """Yield all log entries of a partition, up to the cut. Raises DamagedBackup."""
+    for part in read_parts(directory, held.file):
+        if isinstance(part, SnapshotEntries):
+            yield from part.entries
+    for entries in read_tail(directory, held):
+        yield from entries
+
+
+def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> LogMachine:
+    """Return the state at the start of a partition's file. Raises DamagedBackup, with `name` in the text."""
+    machine, state = new_machine(kind), takewhile(lambda part: not isinstance(part, SnapshotEnd), parts)
+    try:
+        machine.restore([row for part in state if isinstance(part, SnapshotState) for row in part.rows])
+    except (AssertionError, ValueError) as error:
+        raise DamagedBackup(f"{name}: the state cannot be read: {error}") from error
+    return machine
+
+
+def read_machine(directory: Path, held: Held) -> LogMachine:
+    """Return a partition's state at the cut, without reading the log before its tail. Raises DamagedBackup, and
+    NoBackup if this version does not understand the tail."""
+    machine = read_state(read_parts(directory, held.file), held.topic.kind, held.name)
+    try:
+        for entries in read_tail(directory, held):
+            for entry in entries:
+                machine.apply(entry)
+    except PoisonEntry as error:
+        raise NoBackup(f"this raftmq is older than the cluster that was backed up: {error}") from error
+    return machine
 
 
 @contextmanager
@@ -225,20 +285,22 @@ def _check(directory: Path, held: Held) -> Checked:
         parts = PartitionParts(directory, held, Generation(1))
         for _ in parts.entries():
             pass
+        machine = parts.snapshot.machine if held.tail is None else read_machine(directory, held)
     except DamagedBackup as damage:
         return Checked(held, problem=str(damage))
-    machine = parts.snapshot.machine
     return Checked(held, machine.log_start_offset, machine.next_offset)
 
 
 def _end(directory: Path, held: Held) -> Offset:
-    """The partition's next offset. It is in the first row of the state; the rest of the file is not read."""
+    """The partition's next offset. It is in the tail or in the first row of the state; the rest is not read."""
+    if held.tail is not None:
+        return max(entries[-1].next_offset for entries in read_tail(directory, held))
     for part in read_parts(directory, held.file):
         if isinstance(part, SnapshotState):
             machine = PartitionMachine()
             machine.restore([row for row in part.rows if row[0] is StateKind.APPLIED])
             return machine.next_offset
-    raise DamagedBackup(f"partition {held.partition.partition} of {held.topic.name} has no state")
+    raise DamagedBackup(f"{held.name} has no state")
 
 
 def _entries_of(parts: Iterator[SnapshotPart]) -> Iterator[SnapshotEntries]:

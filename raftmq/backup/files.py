@@ -8,6 +8,7 @@
                            be used
       metadata             the log of the controller's group
       partitions/<group>   state and log of one partition
+      partitions/<group>.tail   the log entries between that state and the consistent cut (``cut``), if there are any
 
 A file consists of "RMQB", the format (u16), and frames: length (u32), CRC-32C (u32), and a part of a snapshot, encoded
 as for the network (``rpc/snapshot_codec.py``). Numbers are big-endian. In a partition's file the state precedes the
@@ -40,6 +41,15 @@ INCOMPLETE_FORMAT = 2
 """Of a manifest that names missing partitions: releases that know nothing of them refuse it."""
 COMPACTED_FORMAT = 3
 """Of one with compacted partitions."""
+CUT_FORMAT = 4
+"""The format of a manifest with a consistent cut. Releases that would ignore the tails refuse it."""
+_OPTIONAL = {
+    "missing": INCOMPLETE_FORMAT,
+    "has_bases": COMPACTED_FORMAT,
+    "has_consistent_cut": CUT_FORMAT,
+    "tails": CUT_FORMAT,
+}
+"""The fields of a manifest that are left out while they are empty, and the format that each one needs otherwise."""
 MANIFEST = "manifest.json"
 _METADATA, _PARTITIONS = "metadata", "partitions"
 _HEADER = struct.Struct(">4sH")
@@ -94,7 +104,7 @@ class Manifest:
     began_ms: int
     """When the backup began. It contains every record that was acknowledged before."""
     cut_ms: int
-    """When the last partition's state was read. The backup contains no record that was acknowledged later, but possibly
+    """When the last state or tail was read. The backup contains no record that was acknowledged later, but possibly
     later metadata."""
     ended_ms: int
     files: tuple[FileEntry, ...]
@@ -103,16 +113,21 @@ class Manifest:
     """Sorted by group."""
     has_bases: bool = False
     """Whether there are compacted partitions."""
+    has_consistent_cut: bool = False
+    """Whether the cluster uses transactions, and the logs end at a consistent cut."""
+    tails: tuple[FileEntry, ...] = ()
+    """The tail files, sorted by group. `last_index` is the cut; entries after it are ignored."""
 
     @property
     def size(self) -> int:
-        return sum(file.bytes for file in self.files)
+        return sum(file.bytes for file in (*self.files, *self.tails))
 
     def encode(self) -> bytes:
-        found = INCOMPLETE_FORMAT if self.missing else FORMAT
-        content = {"format": COMPACTED_FORMAT if self.has_bases else found, **asdict(self)}
-        for name in ("missing", "has_bases"):
-            if not content[name]:
+        content = {"format": FORMAT, **asdict(self)}
+        for name, needed in _OPTIONAL.items():
+            if content[name]:
+                content["format"] = max(content["format"], needed)
+            else:
                 del content[name]
         return (json.dumps({"checksum": _checksum(content), **content}, indent=1) + "\n").encode()
 
@@ -122,16 +137,16 @@ class Manifest:
         try:
             content = json.loads(text)
             checksum, found = content.pop("checksum"), content.pop("format")
-            if found not in (FORMAT, INCOMPLETE_FORMAT, COMPACTED_FORMAT):
+            if found not in (FORMAT, *_OPTIONAL.values()):
                 raise NoBackup(
-                    f"the backup has format {found!r}, this raftmq reads up to {COMPACTED_FORMAT}: use the one that "
-                    "made it"
+                    f"the backup has format {found!r}, this raftmq reads up to {CUT_FORMAT}: use the one that made it"
                 )
             if checksum != _checksum({"format": found, **content}):
                 raise DamagedBackup(f"{MANIFEST} fails its checksum")
             files = tuple(FileEntry(**entry) for entry in content.pop("files"))
             missing = tuple(MissingPartition(**entry) for entry in content.pop("missing", ()))
-            return cls(**content, files=files, missing=missing)
+            tails = tuple(FileEntry(**entry) for entry in content.pop("tails", ()))
+            return cls(**content, files=files, missing=missing, tails=tails)
         except (ValueError, TypeError, KeyError, AttributeError) as error:
             raise DamagedBackup(f"{MANIFEST} cannot be read: {error!r}") from error
 
@@ -141,10 +156,11 @@ def _checksum(content: Mapping[str, Any]) -> str:
     return blake2b(text.encode(), digest_size=_DIGEST_BYTES).hexdigest()
 
 
-def path_of(directory: Path, group: GroupId) -> Path:
+def path_of(directory: Path, group: GroupId, *, is_tail: bool = False) -> Path:
     """The path of a group's file. It is derived from the group's number, not from a name in the manifest, as the
     manifest may come from an untrusted source."""
-    return directory / _METADATA if group == CONTROLLER_GROUP else directory / _PARTITIONS / str(int(group))
+    name = f"{int(group)}.tail" if is_tail else str(int(group))
+    return directory / _METADATA if group == CONTROLLER_GROUP else directory / _PARTITIONS / name
 
 
 # -- writing -----------------------------------------------------------------------------------------------------------
@@ -175,17 +191,17 @@ def end(directory: Path, manifest: Manifest) -> None:
     sync_directory(directory.parent)
 
 
-def discard(directory: Path, group: GroupId) -> None:
+def discard(directory: Path, group: GroupId, *, is_tail: bool = False) -> None:
     """Remove what has been written of a group, if anything."""
-    path_of(directory, group).unlink(missing_ok=True)
+    path_of(directory, group, is_tail=is_tail).unlink(missing_ok=True)
 
 
 class PartFile:
     """A file of a backup that is being written, by any number of calls of `append`. The file is open only during a
     call, as a backup may write thousands of files at the same time."""
 
-    def __init__(self, directory: Path, group: GroupId) -> None:
-        self._group, self._path = group, path_of(directory, group)
+    def __init__(self, directory: Path, group: GroupId, *, is_tail: bool = False) -> None:
+        self._group, self._path = group, path_of(directory, group, is_tail=is_tail)
         self._digest = blake2b(digest_size=_DIGEST_BYTES)
         self.bytes = 0
         with _opened(self._path, "wb") as file:
@@ -197,6 +213,11 @@ class PartFile:
             for part in parts:
                 body = encode_part(part).SerializeToString()
                 self._write(file, _FRAME.pack(len(body), crc32c(body)) + body)
+
+    def parts(self) -> Iterator[SnapshotPart]:
+        """Yield the parts that have been written so far."""
+        entry = FileEntry(self._group, "", 0, 0, self.bytes, self._digest.hexdigest())
+        return _read_file(self._path, entry)
 
     def finish(self, topic: str, partition: int, last_index: int) -> FileEntry:
         """Sync the file to disk. Raises OSError."""
@@ -233,10 +254,14 @@ def read_manifest(directory: Path) -> Manifest:
         raise NoBackup(f"there is no backup in {directory}: it has no {MANIFEST}") from None
 
 
-def read_parts(directory: Path, entry: FileEntry) -> Iterator[SnapshotPart]:
+def read_parts(directory: Path, entry: FileEntry, *, is_tail: bool = False) -> Iterator[SnapshotPart]:
     """Yield the parts of a file. Each part is checked before it is yielded; the length and checksum of the whole file
     are checked after the last part. Raises DamagedBackup."""
-    path, digest, size = path_of(directory, GroupId(entry.group)), blake2b(digest_size=_DIGEST_BYTES), 0
+    return _read_file(path_of(directory, GroupId(entry.group), is_tail=is_tail), entry)
+
+
+def _read_file(path: Path, entry: FileEntry) -> Iterator[SnapshotPart]:
+    digest, size = blake2b(digest_size=_DIGEST_BYTES), 0
 
     def take(file: Any, count: int) -> bytes:
         nonlocal size

@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import field, replace
 from hashlib import blake2b
 
+from raftmq.backup.outcomes import Outcomes
 from raftmq.config import ClusterConfig
 from raftmq.controller.control_loop import registration
 from raftmq.controller.formation import Formation, cluster_id_of
@@ -25,7 +26,7 @@ from raftmq.metadata.placement import Candidate, place
 from raftmq.raft.membership import majority
 from raftmq.raft.types import Membership
 
-PLAN = 1
+PLAN = 2
 """The version of the planning rules, to be raised when the rules change: hosts with different rules must not restore
 one cluster together."""
 
@@ -41,6 +42,8 @@ class Plan:
     """The events that are appended to the metadata log."""
     image: MetadataImage
     """The metadata after these events."""
+    transactions: Outcomes = field(default_factory=Outcomes)
+    """How the transactions that are open in the backup end."""
 
     def members(self, group: GroupId) -> Membership:
         found = self.image.partition(group)

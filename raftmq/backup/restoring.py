@@ -18,8 +18,9 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from raftmq.backup.adapting import Continued, adapt
-from raftmq.backup.contents import Backup, PartitionParts
+from raftmq.backup.contents import Backup, PartitionParts, read_machine, read_tail
 from raftmq.backup.files import NoBackup
+from raftmq.backup.outcomes import resolve
 from raftmq.backup.planning import Plan, plan
 from raftmq.config import ClusterConfig
 from raftmq.controller.formation import FORMATION_KEY
@@ -91,10 +92,11 @@ def _began(restore_id: str) -> datetime:
 
 
 def plan_restore(backup: Backup, cluster: ClusterConfig, restore_id: str) -> Plan:
-    """Plan the new cluster. Every host comes to the same plan."""
+    """Plan the new cluster. Every host comes to the same plan. Raises DamagedBackup, NoBackup."""
     manifest, began = backup.manifest, _began(restore_id)
     planned = plan(manifest.backup_id, restore_id, backup.metadata.image, backup.left_out, cluster, manifest.ended_ms)
-    return replace(planned, formation=replace(planned.formation, restored_ms=int(began.timestamp() * 1000)))
+    formation = replace(planned.formation, restored_ms=int(began.timestamp() * 1000))
+    return replace(planned, formation=formation, transactions=resolve(backup))
 
 
 # -- one node ----------------------------------------------------------------------------------------------------------
@@ -169,10 +171,14 @@ def fill(
         parts = PartitionParts(backup.directory, partition, Generation(group + 1))
         for ops in parts.entries():
             writer.write(ops)
-        snapshot = parts.snapshot
-        log = Continued(snapshot.end)
+        snapshot, end = parts.snapshot, parts.snapshot.end
+        for entries in read_tail(backup.directory, partition):  # The node applies them when it starts.
+            writer.write([PutEntries(snapshot.generation, entries)])
+            end = entries[-1]
+        machine = snapshot.machine if partition.tail is None else read_machine(backup.directory, partition)
+        log = Continued(end)
         configured = log.add(EntryKind.MEMBERSHIP, MEMBERSHIP_VERSION, encode_membership(members))
-        adapt(log, snapshot.machine, ends)
+        adapt(log, machine, ends, plan.transactions, partition.key)
         old = ReplicaRow(group, snapshot.generation, HardState(), (), kind=partition.topic.kind)
         row = _row(snapshot.row(old), configured, members, log)
         writer.write([PutEntries(snapshot.generation, tuple(log.added)), *snapshot.state_ops(), PutReplica(row)])

@@ -4,6 +4,9 @@ The backup reads a partition's state first and its log later. In between, the lo
 retention or because a queue has finished with them. Then the backup reads the state again, and also the states of all
 partitions in later stages (see `in_stages`).
 
+If the cluster uses transactions, the backup also reads the entries that follow each state, until ``cut`` has found a
+consistent cut. It does so right after the states, while these tails are short, and again if a state was read again.
+
 A partition that cannot be read, as its disks are lost or damaged, does not prevent the backup of the others. The
 manifest names it.
 """
@@ -19,15 +22,19 @@ from pathlib import Path
 from typing import Protocol
 
 from raftmq.backup import files
-from raftmq.backup.contents import NOT_THERE, MetadataLog
-from raftmq.backup.files import FileEntry, Manifest, MissingPartition, PartFile
+from raftmq.backup.contents import NOT_THERE, MetadataLog, read_state
+from raftmq.backup.cut import ConsistentCut, Tail
+from raftmq.backup.files import FileEntry, Manifest, MissingPartition, NoBackup, PartFile
+from raftmq.backup.offline import DiskSource
+from raftmq.consumer_groups.types import TopicPartition
 from raftmq.errors import DataLoss, NotFound, RaftmqError, Unavailable
 from raftmq.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId
 from raftmq.internal.v1 import peer_pb2
 from raftmq.metadata.image import MetadataImage, PartitionRecord, TopicRecord
+from raftmq.metadata.topics import TRANSACTIONS_TOPIC
 from raftmq.ports import SnapshotBase, SnapshotEnd, SnapshotEntries, SnapshotHead, SnapshotPart, SnapshotState
-from raftmq.records.entry import CorruptEntry
-from raftmq.records.state import TopicKind
+from raftmq.records.entry import CorruptEntry, chain_follows
+from raftmq.records.state import PoisonEntry, TopicKind
 from raftmq.replica.installing import IncomingSnapshot
 from raftmq.replica.outgoing_snapshot import StateRow, digest
 from raftmq.rpc.codec import MalformedFrame
@@ -46,6 +53,8 @@ END_WITHIN_S = 10.0
 """How long it waits in each round for a partition's leader."""
 RETAKEN_MAX = 20
 """How many times the backup tries to copy a partition's log before it gives up."""
+ROUNDS_MAX = 100
+"""How many times the backup reads the tails of all logs before it gives up on a consistent cut."""
 
 
 class Source(Protocol):
@@ -79,15 +88,27 @@ class _Wanted:
 
     topic: TopicRecord
     partition: PartitionRecord
+    stage: int = 0
     end: LogIndex = LogIndex(0)
     """The end of the log when the backup asked for it: the state is as new as that."""
     file: PartFile | None = None
     head: SnapshotHead | None = None
     entry: FileEntry | None = None
+    tail: Tail | None = None
+    """The entries after the state. They are read only if the cluster uses transactions."""
+    tail_file: PartFile | None = None
+    tail_chain: bytes = b""
+    """The chain hash of the last entry that was read."""
+    is_counted: bool = False
+    """Whether `Progress.done` includes the partition."""
     is_gone: bool = False
     """The topic was deleted during the backup, or the disk that is backed up has nothing of the partition."""
     problem: str = ""
     """Why the partition could not be read; empty: it could, or was not tried yet."""
+
+    @property
+    def is_readable(self) -> bool:
+        return not (self.is_gone or self.problem)
 
     @property
     def nodes(self) -> list[NodeId]:
@@ -109,6 +130,7 @@ class Taking:
     progress: Progress = field(default_factory=Progress)
     _metadata: MetadataLog = field(default_factory=MetadataLog)
     _cut_ms: int = 0
+    _cut: ConsistentCut = field(default_factory=ConsistentCut)
 
     async def run(self, cluster_name: str, cluster_id: str) -> Manifest:
         """Make the backup. The manifest names the partitions that could not be read.
@@ -123,9 +145,12 @@ class Taking:
         wanted = [partition for stage in stages for partition in stage]
         while stages:
             self.progress.partitions = len(wanted)
-            await self._take(stages)
+            had_coordinators = self._uses_transactions
+            has_moved = await self._take(stages, wanted)
             await self._read_metadata(metadata)
-            stages = _with_added(self._metadata.image, wanted)
+            # Transactions in the cut may have written to topics that were created since the metadata was last read.
+            with_new_topics = has_moved or self._uses_transactions != had_coordinators
+            stages = _with_added(self._metadata.image, wanted, with_new_topics=with_new_topics)
             known = set(wanted)
             wanted += [partition for stage in stages for partition in stage if partition not in known]
         missing = self._settle(wanted)
@@ -140,19 +165,25 @@ class Taking:
             files=(metadata.finish("", 0, self._metadata.next_index - 1), *_entries(wanted)),
             missing=missing,
             has_bases=any(one.entry is not None and one.head is not None and one.head.base for one in wanted),
+            has_consistent_cut=self._cut.has_transactions and _has_all_coordinators(wanted),
+            tails=self._finish_tails(wanted),
         )
         files.end(self.directory, manifest)
         return manifest
 
-    async def _take(self, stages: Sequence[Sequence[_Wanted]]) -> None:
-        self.progress.done -= sum(one.entry is not None for stage in stages for one in stage)
+    async def _take(self, stages: Sequence[Sequence[_Wanted]], wanted: Sequence[_Wanted]) -> bool:
+        """Read the partitions in `stages`, and find a cut through all of `wanted`. Returns whether it has moved."""
         for stage in stages:
             await self._take_states(stage)
+        has_moved = await self._find_cut(wanted)
+        # The logs of transaction coordinators are soon truncated, and a later state would make all tails longer.
+        await _each([one for one in wanted if one.topic.kind is TopicKind.TRANSACTIONS], self._take_log)
         is_retaken = False
         for stage in stages:
             if is_retaken:
-                await self._take_states(stage)
+                await self._take_states([one for one in stage if one.topic.kind is not TopicKind.TRANSACTIONS])
             is_retaken = any(await _each(stage, self._take_log)) or is_retaken
+        return await self._find_cut(wanted) or has_moved
 
     # -- metadata ----------------------------------------------------------------------------------------------------
 
@@ -189,6 +220,9 @@ class Taking:
         now = asyncio.get_running_loop().time
         left, until = [one for one in stage if not one.problem], now() + PATIENCE_S
         while True:
+            for one in left:
+                self.progress.done -= one.is_counted
+                one.entry, one.is_counted = None, False
             await _each(left, self._find_end, ENDS_AT_ONCE)
             await _each([one for one in left if not one.problem], self._take_state)
             left = [one for one in left if one.problem]
@@ -199,7 +233,7 @@ class Taking:
             await asyncio.sleep(STATE_PAUSE_S)
 
     async def _find_end(self, one: _Wanted) -> None:
-        one.problem, one.entry = "", None
+        one.problem = ""
         try:
             async with asyncio.timeout(END_WITHIN_S):
                 one.end = LogIndex(await self.source.log_end(one.partition.group))
@@ -228,6 +262,7 @@ class Taking:
     async def _state_from(self, one: _Wanted, node: NodeId) -> None:
         group, least = one.partition.group, one.end
         file = PartFile(self.directory, group)
+        one.tail = one.tail_file = None
         head: SnapshotHead | None = None
         end: SnapshotEnd | None = None
         rows: list[StateRow] = []
@@ -268,7 +303,8 @@ class Taking:
                 one.problem = error.message
                 return taken > 0
             if is_whole:
-                self.progress.done += 1
+                self.progress.done += not one.is_counted
+                one.is_counted = True
                 self.on_progress(self.progress)
                 return taken > 0
             await self._take_states([one])
@@ -300,6 +336,94 @@ class Taking:
             raise DataLoss("the log is another one than the state belongs to")
         one.entry = file.finish(one.topic.name, one.partition.partition, last)
 
+    # -- the consistent cut ------------------------------------------------------------------------------------------
+
+    @property
+    def _uses_transactions(self) -> bool:
+        """Whether there is a cut to find. The logs on a disk have no tails."""
+        return TRANSACTIONS_TOPIC in self._metadata.image.topics and not isinstance(self.source, DiskSource)
+
+    async def _find_cut(self, wanted: Sequence[_Wanted]) -> bool:
+        """Read tails until the cut is final. Returns whether any had to be read. Raises Unavailable."""
+        if not self._uses_transactions:
+            return False
+        self._track(wanted)
+        if not self._cut.needs_round():
+            return False
+        for _ in range(ROUNDS_MAX):
+            for stage in sorted({one.stage for one in wanted}):
+                await self._take_tails([one for one in wanted if one.stage == stage and one.is_readable])
+            self._track(wanted)
+            self._cut_ms = max(self._cut_ms, self.now_ms())
+            if self._cut.advance(has_all_coordinators=_has_all_coordinators(wanted)):
+                return True
+        raise Unavailable("no consistent cut was found: logs with transactions are truncated faster than they are read")
+
+    def _track(self, wanted: Iterable[_Wanted]) -> None:
+        """Give the cut a tail for each partition that has a state."""
+        tails = [self._tail(one) for one in wanted if one.is_readable]
+        self._cut.tails = {tail.key: tail for tail in tails}
+
+    def _tail(self, one: _Wanted) -> Tail:
+        if one.tail is None:
+            assert one.head is not None
+            assert one.file is not None
+            machine = read_state(one.file.parts(), one.topic.kind, one.name)
+            one.tail = Tail(TopicPartition(one.topic.topic_id, one.partition.partition), one.stage, machine)
+            one.tail_chain = one.head.chain
+        one.tail.stage = one.stage
+        return one.tail
+
+    async def _take_tails(self, stage: Sequence[_Wanted]) -> None:
+        """Read these logs to their present ends. If that fails, as it does if a log was truncated beyond what has been
+        read, start over with a new state."""
+        await _each(stage, self._find_end, ENDS_AT_ONCE)
+        copied = await _each(stage, self._copy_tail)
+        failed = [one for one, is_copied in zip(stage, copied, strict=True) if not is_copied]
+        for one in failed:
+            one.problem = ""
+        await self._take_states(failed)
+        await _each(failed, self._take_log)
+        for one in failed:
+            if one.is_readable:
+                self._tail(one).assume_dependencies()
+
+    async def _copy_tail(self, one: _Wanted) -> bool:
+        """Copy and replay the entries up to `one.end`. Returns False if they cannot be read."""
+        if not one.is_readable:
+            return one.is_gone
+        group, tail = one.partition.group, self._tail(one)
+        while (first := LogIndex(tail.machine.applied_index + 1)) <= one.end:
+            try:
+                part, start = await self._read(group, first, one.end)
+            except RaftmqError:
+                return False
+            if start > first:
+                return False
+            for entry in part.entries:
+                if not chain_follows(one.tail_chain, entry):
+                    return False
+                try:
+                    tail.apply(entry)
+                except PoisonEntry as error:
+                    raise NoBackup(f"this raftmq cannot read {one.name}, and may be too old: {error}") from error
+                one.tail_chain = entry.chain
+            one.tail_file = one.tail_file or PartFile(self.directory, group, is_tail=True)
+            one.tail_file.append([part])
+        return True
+
+    def _finish_tails(self, wanted: Iterable[_Wanted]) -> tuple[FileEntry, ...]:
+        """Keep the tail files that reach into the cut, and remove the others."""
+        kept = []
+        for one in sorted(wanted, key=lambda one: one.partition.group):
+            if one.entry and one.tail and one.tail_file and one.tail.cut > one.tail.start:
+                kept.append(one.tail_file.finish(one.topic.name, one.partition.partition, one.tail.cut))
+            else:
+                files.discard(self.directory, one.partition.group, is_tail=True)
+        return tuple(kept)
+
+    # -- reading -----------------------------------------------------------------------------------------------------
+
     async def _read(self, group: GroupId, first: LogIndex, last: LogIndex) -> tuple[SnapshotEntries, int]:
         data, start = await self.source.read_log(group, first, last)
         self._read_bytes(len(data))
@@ -318,7 +442,7 @@ class Taking:
 def in_stages(image: MetadataImage) -> list[list[_Wanted]]:
     """Sort all partitions into stages, in the order in which the backup reads their states: the consumer groups'
     offsets before the records that the offsets refer to, and a topic before those that get the dead letters of its
-    queue groups. Coordinators of transactions come last: they must know every producer in its newest epoch."""
+    queue groups. Coordinators of transactions come last, so that they know every producer that the others show."""
     hops = _hops_of_dead_letters(image)
     stage = {
         name: 0 if topic.kind is TopicKind.CONSUMER_GROUPS else 1 + hops[name] for name, topic in image.topics.items()
@@ -326,7 +450,7 @@ def in_stages(image: MetadataImage) -> list[list[_Wanted]]:
     last = max(stage.values(), default=0) + 1
     stage |= {name: last for name, topic in image.topics.items() if topic.kind is TopicKind.TRANSACTIONS}
     return [
-        [_Wanted(image.topics[name], partition) for name in sorted(stage) if stage[name] == number
+        [_Wanted(image.topics[name], partition, number) for name in sorted(stage) if stage[name] == number
          for partition in image.topics[name].partitions]
         for number in range(max(stage.values(), default=-1) + 1)
     ]  # fmt: skip
@@ -362,20 +486,28 @@ def _hops_of_dead_letters(image: MetadataImage) -> Counter[str]:
     return hops
 
 
-def _with_added(image: MetadataImage, taken: Sequence[_Wanted]) -> list[list[_Wanted]]:
-    """Return what must be read once more because topics have got partitions during the backup, which would otherwise
-    lack these topics: the new partitions, and everything in later stages. Empty: nothing. Topics that were created
-    during the backup stay out."""
+def _with_added(image: MetadataImage, taken: Sequence[_Wanted], *, with_new_topics: bool) -> list[list[_Wanted]]:
+    """Return what must be read next: the partitions that were added during the backup, and everything in later stages,
+    except for transaction coordinators, which the cut keeps up to date. Topics that were created during the backup stay
+    out, unless `with_new_topics` is set. The result is empty if there are no new partitions."""
     known = {one.partition.group: one for one in taken}
     topics = {one.topic.topic_id for one in taken}
-    stages = [
-        [known.get(one.partition.group, one) for one in stage if one.topic.topic_id in topics]
-        for stage in in_stages(image)
-    ]
-    for number, stage in enumerate(stages):
-        if added := [one for one in stage if one.partition.group not in known]:
-            return [added, *stages[number + 1 :]]
-    return []
+    stages: list[list[_Wanted]] = []
+    for stage in in_stages(image):
+        is_later = any(stages)
+        stages.append([])
+        for one in stage:
+            if (old := known.get(one.partition.group)) is not None:
+                old.stage = one.stage
+                if is_later and old.topic.kind is not TopicKind.TRANSACTIONS:
+                    stages[-1].append(old)
+            elif with_new_topics or one.topic.topic_id in topics:
+                stages[-1].append(one)
+    return [stage for stage in stages if stage]
+
+
+def _has_all_coordinators(wanted: Iterable[_Wanted]) -> bool:
+    return all(one.is_readable for one in wanted if one.topic.kind is TopicKind.TRANSACTIONS)
 
 
 def _entries(wanted: Iterable[_Wanted]) -> list[FileEntry]:

@@ -21,6 +21,7 @@ from raftmq.cli.runtime import JsonOption, Target, client_command
 if TYPE_CHECKING:
     from raftmq.backup.contents import Checked, Verdict
     from raftmq.backup.files import Manifest, MissingPartition
+    from raftmq.backup.outcomes import Outcomes
     from raftmq.backup.taking import Progress
 
 COLUMNS = ("#group", "topic", "#partition", "offsets", "#bytes", "state")
@@ -51,7 +52,9 @@ async def backup(
     """
     with refusals(), output.notices.status(escape(f"backing up to {directory}")) as status:
         # Imported here: the other commands start sooner without the storage.
+        from raftmq.backup.contents import open_backup
         from raftmq.backup.offline import opened
+        from raftmq.backup.outcomes import Outcomes, resolve
         from raftmq.backup.taking import Taking
 
         began = time.monotonic()
@@ -63,15 +66,19 @@ async def backup(
             with opened(data) as disk:
                 taking = Taking(disk, directory, _now_ms, progress)
                 manifest = await taking.run(str(data), disk.cluster_id)
+            outcomes = resolve(open_backup(directory))
         else:
             async with target.client() as client:
                 described = await client.cluster.describe()
                 taking = Taking(client.backups, directory, _now_ms, progress)
                 manifest = await taking.run(described.name, described.cluster_id)
+            outcomes = Outcomes()
     if as_json:
-        output.show_json(document(manifest, directory))
+        output.show_json(document(manifest, directory) | transactions_document(outcomes))
     else:
         output.console.print(_summary(manifest, directory, data), markup=False, soft_wrap=True)
+    for line in transaction_lines(outcomes):
+        output.notice(line)
     if manifest.missing:
         for line in missing_lines(manifest.missing):
             output.notice(line)
@@ -79,6 +86,25 @@ async def backup(
             f"the backup is incomplete: {output.plural(len(manifest.missing), 'partition')} could not be read",
             hint="the rest is whole, and can be restored. 'raftmq cluster status' shows what is wrong",
         )
+    if outcomes.partial:
+        raise CommandError(
+            "the backup is incomplete: this disk has only a part of some committed transactions",
+            hint="the backup can be restored, but the disk of another node may be more complete",
+        )
+
+
+def transaction_lines(outcomes: Outcomes) -> list[str]:
+    """Return warnings about the transactions that a backup without a consistent cut may not have in full."""
+    found = (
+        (outcomes.partial, "partial: some partitions or consumer groups lack committed transactions of"),
+        (outcomes.unverified, "unverified: the backup cannot prove that it has all writes of the last transactions of"),
+    )
+    return [f"{text} {', '.join(names)}" for names, text in found if names]
+
+
+def transactions_document(outcomes: Outcomes) -> dict[str, object]:
+    """Describe the same for ``--json``."""
+    return {"partial_transactions": list(outcomes.partial), "unverified_transactions": list(outcomes.unverified)}
 
 
 def missing_lines(missing: Sequence[MissingPartition]) -> list[str]:
@@ -110,21 +136,25 @@ def refusals() -> Iterator[None]:
 
 def verify(directory: Path, *, as_json: bool) -> None:
     """Check a backup, as ``raftmq verify`` does a data directory. Raises CommandError, typer.Exit."""
-    from raftmq.backup.contents import check
+    from raftmq.backup.contents import check, open_backup
+    from raftmq.backup.outcomes import Outcomes, resolve
 
     with refusals(), output.notices.status(escape(f"reading {directory}")) as status:
         checked = check(directory, lambda done: status.update(escape(f"reading {directory}: {output.size(done)}")))
+        outcomes = Outcomes() if checked.is_damaged else resolve(open_backup(directory))
+    is_sound = checked.is_sound and not outcomes.partial
     if as_json:
         partitions = [_partition(partition) for partition in checked.partitions]
-        state = "sound" if checked.is_sound else "damaged" if checked.is_damaged else "incomplete"
-        output.show_json({"verdict": state, **document(checked.manifest, directory), "partitions": partitions})
+        state = "sound" if is_sound else "damaged" if checked.is_damaged else "incomplete"
+        described = document(checked.manifest, directory) | transactions_document(outcomes)
+        output.show_json({"verdict": state, **described, "partitions": partitions})
     else:
-        _show(checked, directory)
-    if not checked.is_sound:
+        _show(checked, outcomes, directory)
+    if not is_sound:
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _show(verdict: Verdict, directory: Path) -> None:
+def _show(verdict: Verdict, outcomes: Outcomes, directory: Path) -> None:
     rows = [
         (
             result.held.partition.group, escape(result.held.topic.name), result.held.partition.partition,
@@ -141,7 +171,11 @@ def _show(verdict: Verdict, directory: Path) -> None:
             output.show(f"[red]error[/] {escape(result.problem)}")
     for line in missing_lines(verdict.missing):
         output.show(f"[red]{escape(line)}[/]")
-    if verdict.is_sound:
+    for line in transaction_lines(outcomes):
+        output.show(f"[yellow]{escape(line)}[/]")
+    if verdict.is_sound and outcomes.partial:
+        output.show(Text("incomplete: some transactions are partial; the rest is whole", style="bold red"))
+    elif verdict.is_sound:
         output.show(Text("sound: nothing is lost or damaged", style="bold green"))
     elif verdict.is_damaged:
         output.show(Text(f"damaged: {directory} cannot be restored", style="bold red"))

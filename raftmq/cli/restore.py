@@ -12,7 +12,7 @@ import typer
 from rich.markup import escape
 
 from raftmq.cli import output
-from raftmq.cli.backup import missing_lines, refusals, when
+from raftmq.cli.backup import missing_lines, refusals, transaction_lines, transactions_document, when
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
 from raftmq.cli.times import span
@@ -76,6 +76,8 @@ def restore(
     if as_json:
         output.show_json(_document(opened, plan, used_id, done))
     else:
+        for line in transaction_lines(plan.transactions):
+            output.notice(line)
         _show(opened, done)
         if not restore_id:
             _show_other_nodes(cluster, used_id, done, backup)
@@ -143,5 +145,6 @@ def _document(backup: Backup, plan: Plan, restore_id: str, done: list[Restored])
         "as_of_ms": backup.manifest.began_ms,
         "left_out": [topic.name for topic in backup.left_out],
         "missing": [asdict(missing) for missing in backup.missing],
+        **transactions_document(plan.transactions),
         "nodes": [asdict(restored) | {"directory": str(restored.directory)} for restored in done],
     }
