@@ -86,17 +86,24 @@ def adapt(
 
 def _coordinator_changes(machine: TransactionsMachine, outcomes: Outcomes) -> Iterator[tuple[str, transactions.Change]]:
     """Abort the open transactions, and forget the ids that disagree with their participants, so that their next users
-    get new producer ids. An id in its last epoch cannot be aborted without a new producer id, and is forgotten too."""
+    get new producer ids. An id in its last epoch cannot be aborted without a new producer id, and is forgotten too.
+
+    Producers that keep their epoch from one transaction to the next are fenced. One that outlives the restore could
+    otherwise commit the rest of a transaction that it began in the old cluster, after the backup."""
     for name, row in sorted(machine.transactions.items()):
-        is_open = row.state is State.OPEN
+        is_open, end = row.state is State.OPEN, row.ended
+        keeps_epoch = not is_open and end is not None and end.is_of(row.producer_id, row.epoch)
+        is_forgotten = name in outcomes.outdated or ((is_open or keeps_epoch) and row.epoch + 1 >= EPOCH_MAX)
         if is_open:
             yield name, transactions.Abort(ProducerId(0))
-        if name in outcomes.outdated or (is_open and row.epoch + 1 >= EPOCH_MAX):
-            if is_open:
+            if is_forgotten:
                 yield name, transactions.Finish(row.producer_id, row.epoch)
-            elif row.ended is not None:
-                yield name, transactions.Finish(row.ended.producer_id, row.ended.epoch, row.ended.number)
+        elif end is not None and row.state.is_ending and (is_forgotten or keeps_epoch):
+            yield name, transactions.Finish(end.producer_id, end.epoch, end.number)  # The restore writes the markers.
+        if is_forgotten:
             yield name, transactions.Forget(machine.log_tick)
+        elif keeps_epoch:
+            yield name, transactions.TakeOver(row.timeout_ms, ProducerId(0))
 
 
 def regrouped(
@@ -106,7 +113,9 @@ def regrouped(
     They remove all members, which would otherwise keep their partitions until they expire. They also lower offsets that
     are beyond `ends`, the ends of the restored partitions, as consumers would otherwise skip the next records."""
     changes: list[tuple[str, groups.Change]] = []
-    offsets = {name: {key: one.position for key, one in group.offsets.items()} for name, group in machine.groups.items()}
+    offsets = {
+        name: {key: one.position for key, one in group.offsets.items()} for name, group in machine.groups.items()
+    }
     for (name, producer_id), producer in sorted(machine.producers.items(), key=lambda item: item[0]):
         if name not in machine.groups or not (pending := machine.groups[name].pending.of(producer_id)):
             continue

@@ -98,7 +98,9 @@ class Backup:
 
     def ends(self) -> dict[TopicPartition, Offset]:
         """For every partition with records the offset that the next record will get."""
-        ends = {held.key: _end(self.directory, held) for held in self.partitions if held.topic.kind is TopicKind.RECORDS}
+        ends = {
+            held.key: _end(self.directory, held) for held in self.partitions if held.topic.kind is TopicKind.RECORDS
+        }
         return ends | {
             TopicPartition(self.metadata.image.topics[missing.topic].topic_id, PartitionId(missing.partition)): Offset(
                 0

@@ -61,7 +61,6 @@ from raftmq.partition.queues.commands import QueueCommand, Reserve, Routed
 from raftmq.raft.types import EntryKind
 from raftmq.records.batch import TRANSACTION_VERSION
 from raftmq.records.entry import LogEntry
-from raftmq.transactions import commands as transaction_commands
 from raftmq.transactions.machine import TransactionsMachine
 from raftmq.transactions.transaction import State, Transaction
 from raftmq.v1 import types_pb2

@@ -211,7 +211,9 @@ class _Resolver:
             elif waiting and decision is producer.decisions[-1]:
                 self._outdated.add(name)
         self._decide_by_markers(producer_id, name, producer, undecided)
-        if producer.coordinator and any(one.position > producer.coordinator.position for one in producer.steps.values()):
+        if producer.coordinator and any(
+            one.position > producer.coordinator.position for one in producer.steps.values()
+        ):
             self._outdated.add(name)
             self._unverified.add(name)
 

@@ -29,6 +29,10 @@ from raftmq.raft.types import Membership
 PLAN = 2
 """The version of the planning rules, to be raised when the rules change: hosts with different rules must not restore
 one cluster together."""
+SKIPPED_IDS_MIN, SKIPPED_IDS_PER_S, SKIPPED_IDS_MAX = 2**20, 100, 2**30
+"""The producer ids that a restore skips. The old cluster went on allocating ids after the backup, and a client that
+outlives the restore may still use one. If a new producer got the same id, the batches of one would be taken for
+duplicates of the other's, and dropped. ``access.producer_ids`` assumes the same rate."""
 
 
 @frozen
@@ -58,20 +62,23 @@ def plan(
     gone: Iterable[TopicRecord],
     cluster: ClusterConfig,
     wall_ms: int,
+    restored_ms: int = 0,
 ) -> Plan:
     """Plan the restored cluster. `gone`: topics that the metadata lists but the backup lacks. `wall_ms`: when the
-    backup ended."""
+    backup ended. `restored_ms`: when the restore began; with 0, no producer ids are skipped."""
     disks = _disks(backup_id, restore_id, cluster)
     voters = tuple(disks[node] for node in cluster.initial_voters)
-    formation = Formation(
-        cluster_id_of(cluster.cluster, cluster.seed_digest, voters), cluster.seed_digest, tuple(sorted(voters))
-    )
+    cluster_id = cluster_id_of(cluster.cluster, cluster.seed_digest, voters)
+    formation = Formation(cluster_id, cluster.seed_digest, tuple(sorted(voters)), restored_ms=restored_ms)
     story = _Story(image)
     for topic in gone:
         story.add(events.TopicDeleted(topic.topic_id))
     _end_operations(story, wall_ms)
     _replace_nodes(story, cluster, disks, wall_ms)
     _assign(story, cluster, disks)
+    if restored_ms:
+        skipped = min(SKIPPED_IDS_MIN + max(0, restored_ms - wall_ms) // 1000 * SKIPPED_IDS_PER_S, SKIPPED_IDS_MAX)
+        story.add(events.ProducerIdsAllocated(voters[0].node, story.image.next_producer_id, skipped))
     members = Membership(frozenset(voters), learners=frozenset(disks.values()) - frozenset(voters))
     return Plan(formation, disks, members, tuple(story.events), story.image)
 

@@ -93,10 +93,10 @@ def _began(restore_id: str) -> datetime:
 
 def plan_restore(backup: Backup, cluster: ClusterConfig, restore_id: str) -> Plan:
     """Plan the new cluster. Every host comes to the same plan. Raises DamagedBackup, NoBackup."""
-    manifest, began = backup.manifest, _began(restore_id)
-    planned = plan(manifest.backup_id, restore_id, backup.metadata.image, backup.left_out, cluster, manifest.ended_ms)
-    formation = replace(planned.formation, restored_ms=int(began.timestamp() * 1000))
-    return replace(planned, formation=formation, transactions=resolve(backup))
+    manifest, image = backup.manifest, backup.metadata.image
+    began_ms = int(_began(restore_id).timestamp() * 1000)
+    planned = plan(manifest.backup_id, restore_id, image, backup.left_out, cluster, manifest.ended_ms, began_ms)
+    return replace(planned, transactions=resolve(backup))
 
 
 # -- one node ----------------------------------------------------------------------------------------------------------

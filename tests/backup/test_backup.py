@@ -249,3 +249,12 @@ async def test_all_replicas_of_a_new_cluster_begin_with_one_log(tmp_path: Path) 
         [(_, members)] = rows[0].memberships
         assert {member.store for member in members.voters} == {store.identity.store_id for store in stores.values()}
     assert not {NodeId(store.identity.store_id) for store in stores.values()} & {101, 102, 103}, "new disks"
+
+
+async def test_producer_ids_that_were_allocated_after_the_backup_are_not_allocated_again(tmp_path: Path) -> None:
+    await back_up(running(), tmp_path)
+    backup = open_backup(tmp_path)
+    skipped = (
+        plan_restore(backup, config(1), RESTORE_ID).image.next_producer_id - backup.metadata.image.next_producer_id
+    )
+    assert skipped > (RESTORED_MS - NOW_MS) // 1000 * 100

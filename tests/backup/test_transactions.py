@@ -165,6 +165,22 @@ async def test_a_topic_that_is_created_for_a_transaction_meanwhile_is_included(t
     assert RestoredCluster(tmp_path, cluster).effects == {*BOOKINGS, "elsewhere"}
 
 
+@pytest.mark.parametrize("is_finished", [False, True])
+async def test_a_producer_that_keeps_its_epoch_is_fenced(tmp_path: Path, is_finished: bool) -> None:
+    cluster = TransactingCluster()
+    old = cluster.take_over("a")
+    write_everywhere(cluster, "a", old)
+    row = cluster.decide("a", old, keep_epoch=True)
+    if is_finished:
+        for group in LEDGER:
+            cluster.mark(row, group)
+        cluster.finish("a", row)
+    await back_up(cluster, tmp_path)
+    new = RestoredCluster(tmp_path, cluster)
+    assert new.effects == BOOKINGS
+    assert not new.transactions["a"].is_of(old.producer_id, old.epoch)
+
+
 async def test_a_damaged_tail_is_found(tmp_path: Path) -> None:
     cluster = TransactingCluster()
     cluster.clients = [cluster.client("a", keeps_epoch=False)]
@@ -175,7 +191,7 @@ async def test_a_damaged_tail_is_found(tmp_path: Path) -> None:
     assert check(tmp_path).is_damaged
 
 
-# -- backups without a consistent cut: those of disks, and of older releases ---------------------------------------------
+# -- backups without a consistent cut: those of disks, and of older releases -------------------------------------------
 
 
 @pytest.fixture

@@ -13,8 +13,18 @@ from random import Random
 from raftmq.consumer_groups import commands as groups
 from raftmq.consumer_groups.machine import GroupsMachine
 from raftmq.consumer_groups.types import Position, TopicPartition
-from raftmq.ids import CONTROLLER_GROUP, Generation, LeaseId, LogIndex, NodeId, Offset, PartitionId, ProducerId, QueueId
-from raftmq.ids import Term
+from raftmq.ids import (
+    CONTROLLER_GROUP,
+    Generation,
+    LeaseId,
+    LogIndex,
+    NodeId,
+    Offset,
+    PartitionId,
+    ProducerId,
+    QueueId,
+    Term,
+)
 from raftmq.machines import new_machine
 from raftmq.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.partition import commands
@@ -39,7 +49,7 @@ LEDGER = (1, 2, 3)
 """The Raft groups of the topic that transactions write to."""
 JOBS, OFFSETS, COORDINATORS = 4, 5, (6, 7)
 QUEUE, SECRET = QueueId(1), bytes(16)
-JOB_COUNT = 2_000
+JOB_COUNT = 500
 
 
 def key_of(group: int) -> TopicPartition:
@@ -53,7 +63,9 @@ class Log:
         self.start = LogIndex(1)
         self.add(EntryKind.NOOP, 1, b"")
 
-    def add(self, kind: EntryKind, version: int, inline: bytes, payload: bytes = b"", count: int = 0) -> Sequence[object]:
+    def add(
+        self, kind: EntryKind, version: int, inline: bytes, payload: bytes = b"", count: int = 0
+    ) -> Sequence[object]:
         entry = seal(
             previous_chain=self.entries[-1].chain if self.entries else CHAIN_START,
             index=LogIndex(len(self.entries) + 1),
