@@ -477,7 +477,8 @@ class NodeCore(ReplicaEvents):
     def _settings_context(self, group: GroupId) -> SettingsContext:
         image = self.controller.image
         found = image.partition(group)
-        return SettingsContext(1 if found is None else len(found[0].partitions), image.cluster_version)
+        partitions = 1 if found is None else len(found[0].partitions)
+        return SettingsContext(partitions, image.cluster_version, self.controller.cluster_id)
 
     def _queue_groups(self, group: GroupId) -> TopicGroups | None:
         """Return the queue groups that a partition should have; None while this node's metadata may be outdated."""

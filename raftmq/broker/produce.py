@@ -284,6 +284,7 @@ def acks_of(request: broker_pb2.ProduceRequest | queue_pb2.AckAndPublishRequest)
 def receipt_of(topic: TopicRecord, partition: PartitionId, ack: Ack) -> types_pb2.Receipt:
     receipt = types_pb2.Receipt(
         topic=topic.name,
+        topic_id=topic.topic_id,
         partition=partition,
         base_offset=ack.base_offset,
         count=ack.count,

@@ -157,11 +157,18 @@ class Pauses:
         self._named.difference_update(partitions)
 
 
-def expect_read(partitions: Iterable[Partition], owned: Mapping[Partition, Owned], hand: Owned | None) -> None:
+def expect_read(
+    partitions: Iterable[Partition], owned: Mapping[Partition, Owned], hand: Owned | None, topic_ids: Assignment
+) -> None:
     """Raises StaleMember, as the coordinator would, for partitions that this member does not read (any more); also for
     the partition of the current record (`hand`), if this member has lost the partition and begun it again since it read
-    the record: the partition may now even belong to another topic of the same name."""
+    the record: the partition may now even belong to another topic of the same name. `topic_ids` has the topics that
+    the offsets came from, as far as they are known."""
     for key in partitions:
+        if key in owned and topic_ids.get(key, owned[key].topic_id) != owned[key].topic_id:
+            raise StaleMember(
+                f"topic {key[0]} has been deleted and created again", field="offsets"
+            )
         is_older = hand is not None and hand.key == key and hand.is_lost
         if key not in owned or owned[key].is_lost or is_older:
             raise StaleMember(f"this consumer does not read {key[0]}/{key[1]} (any more)", field="offsets")
@@ -265,6 +272,13 @@ def offsets_of(given: object) -> Mapping[Partition, int]:
         text = f"a record, or {{(topic, partition): next offset to be read}} is expected, not {given!r}"
         raise InvalidArgument(text, field="offsets")
     return given
+
+
+def topic_ids_of(given: object) -> Assignment:
+    """Return the id of the topic that a record was read from, by partition. Plain offsets name no topic id."""
+    if isinstance(given, ConsumedRecord) and given.topic_id:
+        return {(given.topic, given.partition): given.topic_id}
+    return {}
 
 
 CommitMetadata = str | Mapping[Partition, str]
@@ -407,7 +421,7 @@ class Commits:
 
 async def commit_outside(
     calls: CoordinatorCalls,
-    offsets: Mapping[Partition, int],
+    offsets: Mapping[Partition, int] | ConsumedRecord,
     metadata: CommitMetadata,
     timeout_ms: int,
     transaction: types_pb2.Transaction | None = None,
@@ -415,11 +429,11 @@ async def commit_outside(
     """Commit for a program that is no member; return the errors of refused offsets. Raises what refused all of them:
     GroupNotEmpty, InvalidArgument, or the last error after the timeout. Outcomes are those of all attempts.
     `transaction`: the offsets count with it."""
-    offsets = offsets_of(offsets)
+    topic_ids, offsets = topic_ids_of(offsets), offsets_of(offsets)
     expect_offsets_of(metadata, offsets)
     beside = _of_each(metadata, offsets)
     request = groups_pb2.CommitOffsetsRequest(
-        group=calls.group, offsets=_to_commit(offsets, beside, {}), transaction=transaction
+        group=calls.group, offsets=_to_commit(offsets, beside, topic_ids), transaction=transaction
     )
     return await _ask(calls, request, timeout_ms)
 

@@ -42,6 +42,7 @@ def receipt(wire: types_pb2.Receipt, *, latency_us: int, attempts: int) -> Batch
         replication_us=wire.replication_us,
         latency_us=latency_us,
         attempts=attempts,
+        topic_id=wire.topic_id,
     )
 
 

@@ -16,7 +16,7 @@ from raftmq.client.connection import Load
 from raftmq.client.convert import checked, in_range
 from raftmq.client.retry import may_retry_read, past_quotas
 from raftmq.client.router import Router
-from raftmq.client.types import ConsumedBatch, ConsumedRecord, Isolation, make_rows
+from raftmq.client.types import ConsumedBatch, ConsumedRecord, Isolation, make_rows, record_class
 from raftmq.errors import (
     CorruptBatch,
     DataLoss,
@@ -350,7 +350,7 @@ class PartitionFetcher:
         if first >= end:
             return None
         records = make_rows(
-            ConsumedRecord,
+            record_class(self._topic_id),
             repeat(self.topic),
             repeat(self.partition),
             offsets,

@@ -33,6 +33,7 @@ from raftmq.client.commits import (
     raise_first,
     run_callback,
     starting_offsets,
+    topic_ids_of,
 )
 from raftmq.client.consumed import Consumed
 from raftmq.client.event_loop import Batches, Opened
@@ -227,9 +228,9 @@ class GroupConsumer:
             if is_late:
                 raise StaleMember("what this consumer has in hand may be others' by now, and comes again")
         else:
-            offsets = offsets_of(offsets)
+            topic_ids, offsets = topic_ids_of(offsets), offsets_of(offsets)
             expect_offsets_of(metadata, offsets)
-            expect_read(offsets, self._owned, self._hand)
+            expect_read(offsets, self._owned, self._hand, topic_ids)
             raise_first(await self._commits.commit(offsets, metadata, only_advances=False))
 
     def _given(self) -> dict[Partition, int]:

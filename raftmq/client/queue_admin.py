@@ -132,6 +132,8 @@ class PeekedMessage:
     """The message was copied to the dead-letter topic."""
     waiting: bool = False
     """The message is ready, but waits for earlier messages of its key."""
+    topic_id: int = 0
+    """The id of the topic that `offset` belongs to, for `Queues.redrive` and `Queues.drop_parked`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -282,7 +284,7 @@ class Queues(ClientPart):
             topic=topic, group=group, partition=partition, state=wanted, offset=offset, max_messages=max_messages
         )
         answer = await self._read(lambda node: node.queue.Peek, request, timeout_ms)
-        messages = tuple(_peeked(partition, message) for message in answer.messages)
+        messages = tuple(_peeked(partition, answer.topic_id, message) for message in answer.messages)
         return messages, answer.next_offset if answer.HasField("next_offset") else None
 
     receive = receiving_once.receive
@@ -346,10 +348,12 @@ class Queues(ClientPart):
         max_messages: int = 1_000,
         rate_per_s: int = 0,
         dry_run: bool = False,
+        topic_id: int = 0,
         timeout_ms: int = 30_000,
     ) -> tuple[Redriven, ...]:
         """Deliver parked messages again: those that match all of the filter, up to `max_messages` of each partition, at
-        most `rate_per_s` a second (0: all at once). `dry_run`: only count them.
+        most `rate_per_s` a second (0: all at once). `dry_run`: only count them. Pass `PeekedMessage.topic_id` along
+        with `offsets`: the call then raises UnknownTopic if the topic has been deleted and created again.
 
         Raises InvalidArgument, UnknownQueueGroup. If only some partitions fail, their results have the error.
         """
@@ -363,6 +367,7 @@ class Queues(ClientPart):
             rate_per_s=rate_per_s,
             dry_run=dry_run,
             timeout=to_duration(timeout_ms),
+            topic_id=topic_id,
         )
         answer = await self._write(lambda node: node.queue.Redrive, request, timeout_ms + DEFAULT_TIMEOUT_MS)
         return tuple(
@@ -386,10 +391,11 @@ class Queues(ClientPart):
         parked_before: datetime | None = None,
         max_messages: int = 1_000,
         dry_run: bool = False,
+        topic_id: int = 0,
         timeout_ms: int = 30_000,
     ) -> tuple[Dropped, ...]:
         """Remove parked messages from the group: those that match all of the filter, up to `max_messages` of each
-        partition. The records stay in the topic. `dry_run`: only count them. Errors as in `redrive`."""
+        partition. The records stay in the topic. `dry_run`: only count them. `topic_id` and errors: see `redrive`."""
         request = checked(queue_pb2.DropParkedRequest)(
             topic=topic,
             group=group,
@@ -397,6 +403,7 @@ class Queues(ClientPart):
             filter=_filter(offsets, reason, error_contains, parked_after, parked_before),
             max_messages=max_messages,
             dry_run=dry_run,
+            topic_id=topic_id,
         )
         answer = await self._write(lambda node: node.queue.DropParked, request, timeout_ms)
         return tuple(
@@ -448,14 +455,18 @@ class Queues(ClientPart):
         position: Literal["earliest", "latest"] | int | datetime,
         *,
         partitions: Sequence[int] = (),
+        topic_id: int = 0,
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> dict[int, int]:
         """Let the group begin again at an offset, at a time (with a time zone), or at the start or end of the log; in
-        these partitions (empty: all). Leases end, parked messages are forgotten. Returns where each begins.
+        these partitions (empty: all). Leases end, parked messages are forgotten. Returns where each begins. See
+        `redrive` for `topic_id`.
 
         Raises InvalidArgument, UnknownQueueGroup, and the error of a partition that failed.
         """
-        request = checked(queue_pb2.SeekGroupRequest)(topic=topic, group=group, partitions=partitions)
+        request = checked(queue_pb2.SeekGroupRequest)(
+            topic=topic, group=group, partitions=partitions, topic_id=topic_id
+        )
         if isinstance(position, datetime):
             request.appended_at.CopyFrom(to_timestamp(position, "position"))
         elif isinstance(position, int):
@@ -482,14 +493,22 @@ class Queues(ClientPart):
             raise status.from_message(failure.error)
 
     async def cancel_scheduled(
-        self, topic: str, partition: int, offset: int, *, group: str = "", timeout_ms: int = DEFAULT_TIMEOUT_MS
+        self,
+        topic: str,
+        partition: int,
+        offset: int,
+        *,
+        group: str = "",
+        topic_id: int = 0,
+        timeout_ms: int = DEFAULT_TIMEOUT_MS,
     ) -> tuple[tuple[str, ...], tuple[str, ...]]:
         """Do not deliver a record that waits for its `deliver_at_ms` to `group`; empty: to any group of the topic.
+        Pass the receipt's `topic_id`: the call then raises UnknownTopic if the topic was deleted and created again.
 
         Returns the groups that will not get it, and those for which it was too late. Raises OffsetOutOfRange.
         """
         request = checked(queue_pb2.CancelScheduledRequest)(
-            topic=topic, group=group, partition=partition, offset=offset
+            topic=topic, group=group, partition=partition, offset=offset, topic_id=topic_id
         )
         answer = await self._write(lambda node: node.queue.CancelScheduled, request, timeout_ms)
         return tuple(answer.cancelled), tuple(answer.too_late)
@@ -526,7 +545,7 @@ def _counts(wire: queue_pb2.QueueCounts) -> QueueCounts:
     return QueueCounts(**values, breaker_open_until_ms=wire.breaker_open_until.ToMilliseconds() if is_open else None)
 
 
-def _peeked(partition: int, wire: queue_pb2.PeekedMessage) -> PeekedMessage:
+def _peeked(partition: int, topic_id: int, wire: queue_pb2.PeekedMessage) -> PeekedMessage:
     record = wire.record
     return PeekedMessage(
         partition=partition,
@@ -545,6 +564,7 @@ def _peeked(partition: int, wire: queue_pb2.PeekedMessage) -> PeekedMessage:
         redrives=wire.redrives,
         routed=wire.routed,
         waiting=wire.waiting,
+        topic_id=topic_id,
     )
 
 

@@ -104,7 +104,9 @@ class Transaction:
         self._check_open()
         given = dict(offsets_of(offsets))
         expect_offsets_of(metadata, given)
-        self._commits.append(partial(self._commit, group, given, metadata))
+        self._commits.append(
+            partial(self._commit, group, offsets if isinstance(offsets, ConsumedRecord) else given, metadata)
+        )
 
     @property
     def producers(self) -> Mapping[str, TransactionProducer]:
@@ -191,7 +193,7 @@ class Transaction:
     async def _commit(
         self,
         group: str,
-        offsets: Mapping[Partition, int],
+        offsets: Mapping[Partition, int] | ConsumedRecord,
         metadata: CommitMetadata,
         transaction: types_pb2.Transaction,
     ) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from functools import lru_cache
 from itertools import repeat
 from typing import Any, NamedTuple, TypeVar, cast
 
@@ -109,6 +110,8 @@ class BatchReceipt:
     """From the batch's first record entering the producer to the answer, in microseconds of the client's clock."""
     attempts: int
     """How many times the batch was sent, at least 1."""
+    topic_id: int = 0
+    """The id of the topic, which differs from that of any earlier or later topic with its name. 0 if it is unknown."""
 
 
 class RecordReceipt(NamedTuple):
@@ -120,6 +123,10 @@ class RecordReceipt(NamedTuple):
     @property
     def topic(self) -> str:
         return self.batch.topic
+
+    @property
+    def topic_id(self) -> int:
+        return self.batch.topic_id
 
     @property
     def partition(self) -> int:
@@ -167,6 +174,24 @@ class ConsumedRecord(NamedTuple):
         """The producer's time, or when the record was appended where the producer set none; since the Unix epoch. That
         is the time which Kafka's clients see."""
         return self.timestamp_ms or self.append_time_ms
+
+    @property
+    def topic_id(self) -> int:
+        """The id of the topic that the record was read from. It is 0 for a record that was built by hand or unpickled.
+        It is not a field of the tuple, and does not affect equality."""
+        return 0
+
+
+@lru_cache(1024)
+def record_class(topic_id: int) -> type[ConsumedRecord]:
+    """Return the class for the records of one topic. Keeping the id in the class costs nothing per record, and programs
+    can still unpack a record into its nine fields."""
+
+    def reduce(record: ConsumedRecord) -> tuple[object, ...]:
+        return ConsumedRecord, tuple(record)
+
+    members = {"__slots__": (), "__reduce__": reduce, "topic_id": topic_id}
+    return type(ConsumedRecord.__name__, (ConsumedRecord,), members)
 
 
 @dataclass(frozen=True, slots=True)

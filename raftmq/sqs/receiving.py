@@ -1,7 +1,7 @@
 """ReceiveMessage, and what is done with a receipt handle: DeleteMessage, ChangeMessageVisibility, and their batches.
 
-A handle is the id of the queue's group and a delivery token, so it is good at every node, and in no other queue. That
-matters because an acknowledgement counts after its lease, when nothing else ties a token to its queue.
+A handle is the id of the queue's group and a delivery token, so it is good at every node, and every other queue
+rejects it as invalid.
 """
 
 from __future__ import annotations

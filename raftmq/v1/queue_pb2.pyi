@@ -1210,8 +1210,11 @@ class PeekResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     MESSAGES_FIELD_NUMBER: _builtins.int
     NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
     next_offset: _builtins.int
     """Where to go on, also where there are no messages here; unset: there are no more."""
+    topic_id: _builtins.int
+    """The id of the topic that these offsets belong to."""
     @_builtins.property
     def header(self) -> _types_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1222,10 +1225,11 @@ class PeekResponse(_message.Message):
         header: _types_pb2.ResponseHeader | None = ...,
         messages: _abc.Iterable[Global___PeekedMessage] | None = ...,
         next_offset: _builtins.int | None = ...,
+        topic_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_next_offset", b"_next_offset", "header", b"header", "next_offset", b"next_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_next_offset", b"_next_offset", "header", b"header", "messages", b"messages", "next_offset", b"next_offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_next_offset", b"_next_offset", "header", b"header", "messages", b"messages", "next_offset", b"next_offset", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__next_offset: _TypeAlias = _typing.Literal["next_offset"]  # noqa: Y015
     _WhichOneofArgType__next_offset: _TypeAlias = _typing.Literal["_next_offset", b"_next_offset"]  # noqa: Y015
@@ -1760,6 +1764,7 @@ class RedriveRequest(_message.Message):
     RATE_PER_S_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
     TIMEOUT_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
@@ -1770,6 +1775,10 @@ class RedriveRequest(_message.Message):
     """Most messages a second and partition; 0: all at once. A call ends when its time is over: `remaining` tells what is left."""
     dry_run: _builtins.bool
     """Only tell how many there are."""
+    topic_id: _builtins.int
+    """The id of the topic that the offsets came from (PeekResponse.topic_id). If the topic was deleted and created again since,
+    the call fails with UNKNOWN_TOPIC. 0 means whichever topic has the name now.
+    """
     @_builtins.property
     def filter(self) -> Global___ParkedFilter: ...
     @_builtins.property
@@ -1787,10 +1796,11 @@ class RedriveRequest(_message.Message):
         rate_per_s: _builtins.int = ...,
         dry_run: _builtins.bool = ...,
         timeout: _duration_pb2.Duration | None = ...,
+        topic_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "filter", b"filter", "partition", b"partition", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "dry_run", b"dry_run", "filter", b"filter", "group", b"group", "max_messages", b"max_messages", "partition", b"partition", "rate_per_s", b"rate_per_s", "timeout", b"timeout", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "dry_run", b"dry_run", "filter", b"filter", "group", b"group", "max_messages", b"max_messages", "partition", b"partition", "rate_per_s", b"rate_per_s", "timeout", b"timeout", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
@@ -1870,6 +1880,7 @@ class DropParkedRequest(_message.Message):
     FILTER_FIELD_NUMBER: _builtins.int
     MAX_MESSAGES_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     partition: _builtins.int
@@ -1878,6 +1889,8 @@ class DropParkedRequest(_message.Message):
     """Most messages of each partition; 0: 1,000. At most 100,000."""
     dry_run: _builtins.bool
     """Only tell how many there are."""
+    topic_id: _builtins.int
+    """As in RedriveRequest."""
     @_builtins.property
     def filter(self) -> Global___ParkedFilter: ...
     def __init__(
@@ -1889,10 +1902,11 @@ class DropParkedRequest(_message.Message):
         filter: Global___ParkedFilter | None = ...,
         max_messages: _builtins.int = ...,
         dry_run: _builtins.bool = ...,
+        topic_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "filter", b"filter", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "dry_run", b"dry_run", "filter", b"filter", "group", b"group", "max_messages", b"max_messages", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_partition", b"_partition", "dry_run", b"dry_run", "filter", b"filter", "group", b"group", "max_messages", b"max_messages", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__partition: _TypeAlias = _typing.Literal["partition"]  # noqa: Y015
     _WhichOneofArgType__partition: _TypeAlias = _typing.Literal["_partition", b"_partition"]  # noqa: Y015
@@ -2017,11 +2031,14 @@ class SeekGroupRequest(_message.Message):
     APPENDED_AT_FIELD_NUMBER: _builtins.int
     EARLIEST_FIELD_NUMBER: _builtins.int
     LATEST_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     offset: _builtins.int
     earliest: _builtins.bool
     latest: _builtins.bool
+    topic_id: _builtins.int
+    """As in RedriveRequest."""
     @_builtins.property
     def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Empty: all."""
@@ -2040,10 +2057,11 @@ class SeekGroupRequest(_message.Message):
         appended_at: _timestamp_pb2.Timestamp | None = ...,
         earliest: _builtins.bool = ...,
         latest: _builtins.bool = ...,
+        topic_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["appended_at", b"appended_at", "earliest", b"earliest", "latest", b"latest", "offset", b"offset", "position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at", b"appended_at", "earliest", b"earliest", "group", b"group", "latest", b"latest", "offset", b"offset", "partitions", b"partitions", "position", b"position", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["appended_at", b"appended_at", "earliest", b"earliest", "group", b"group", "latest", b"latest", "offset", b"offset", "partitions", b"partitions", "position", b"position", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_position: _TypeAlias = _typing.Literal["offset", "appended_at", "earliest", "latest"]  # noqa: Y015
     _WhichOneofArgType_position: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
@@ -2188,6 +2206,7 @@ class CancelScheduledRequest(_message.Message):
     PARTITION_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
     NO_FORWARD_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     group: _builtins.str
     """Empty: all groups of the topic."""
@@ -2196,6 +2215,10 @@ class CancelScheduledRequest(_message.Message):
     offset: _builtins.int
     """Required."""
     no_forward: _builtins.bool
+    topic_id: _builtins.int
+    """The id of the topic that the offset came from (Receipt.topic_id). If the topic was deleted and created again since,
+    the call fails with UNKNOWN_TOPIC. 0 means whichever topic has the name now.
+    """
     def __init__(
         self,
         *,
@@ -2204,10 +2227,11 @@ class CancelScheduledRequest(_message.Message):
         partition: _builtins.int | None = ...,
         offset: _builtins.int | None = ...,
         no_forward: _builtins.bool = ...,
+        topic_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_offset", b"_offset", "_partition", b"_partition", "offset", b"offset", "partition", b"partition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_offset", b"_offset", "_partition", b"_partition", "group", b"group", "no_forward", b"no_forward", "offset", b"offset", "partition", b"partition", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_offset", b"_offset", "_partition", b"_partition", "group", b"group", "no_forward", b"no_forward", "offset", b"offset", "partition", b"partition", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__offset: _TypeAlias = _typing.Literal["offset"]  # noqa: Y015
     _WhichOneofArgType__offset: _TypeAlias = _typing.Literal["_offset", b"_offset"]  # noqa: Y015

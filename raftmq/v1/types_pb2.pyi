@@ -587,6 +587,7 @@ class Receipt(_message.Message):
     SYNC_US_FIELD_NUMBER: _builtins.int
     REPLICATION_US_FIELD_NUMBER: _builtins.int
     PLACES_FIELD_NUMBER: _builtins.int
+    TOPIC_ID_FIELD_NUMBER: _builtins.int
     topic: _builtins.str
     partition: _builtins.int
     base_offset: _builtins.int
@@ -601,6 +602,8 @@ class Receipt(_message.Message):
     """Where the time went, in microseconds: waiting for the round, the leader's sync, the other replicas."""
     sync_us: _builtins.int
     replication_us: _builtins.int
+    topic_id: _builtins.int
+    """The id of the topic that the offsets belong to. A topic that is created again under the same name has another id."""
     @_builtins.property
     def replicas(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Nodes on whose disks the batch was known to be when it was acknowledged."""
@@ -627,10 +630,11 @@ class Receipt(_message.Message):
         sync_us: _builtins.int = ...,
         replication_us: _builtins.int = ...,
         places: _abc.Iterable[Global___RecordPlace] | None = ...,
+        topic_id: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_base_offset", b"_base_offset", "base_offset", b"base_offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_base_offset", b"_base_offset", "append_time_ms", b"append_time_ms", "base_offset", b"base_offset", "count", b"count", "duplicate", b"duplicate", "leader_epoch", b"leader_epoch", "log_index", b"log_index", "partition", b"partition", "places", b"places", "queue_us", b"queue_us", "replicas", b"replicas", "replication_us", b"replication_us", "sync_us", b"sync_us", "topic", b"topic"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_base_offset", b"_base_offset", "append_time_ms", b"append_time_ms", "base_offset", b"base_offset", "count", b"count", "duplicate", b"duplicate", "leader_epoch", b"leader_epoch", "log_index", b"log_index", "partition", b"partition", "places", b"places", "queue_us", b"queue_us", "replicas", b"replicas", "replication_us", b"replication_us", "sync_us", b"sync_us", "topic", b"topic", "topic_id", b"topic_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__base_offset: _TypeAlias = _typing.Literal["base_offset"]  # noqa: Y015
     _WhichOneofArgType__base_offset: _TypeAlias = _typing.Literal["_base_offset", b"_base_offset"]  # noqa: Y015

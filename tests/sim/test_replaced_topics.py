@@ -4,10 +4,13 @@ the new one: where the old one was read to says nothing. An open producer goes o
 from __future__ import annotations
 
 import asyncio
+import pickle
 
 import pytest
 
 from raftmq.client import Client
+from raftmq.client.types import ConsumedRecord
+from raftmq.errors import StaleMember, UnknownTopic
 from raftmq.sim import Cluster
 
 OLD, NEW = 10, 5
@@ -83,3 +86,27 @@ def test_a_producer_goes_on_with_a_topic_made_anew() -> None:
         cluster.run(produce(cluster.client()), limit_s=100)
         # The new topic has as many partitions as the cluster gives by default.
         assert sorted(value or b"" for value in cluster.run(values(cluster.client()))) == [b"0", b"1", b"2"]
+
+
+def test_a_record_of_the_deleted_topic_cannot_be_committed() -> None:
+    """Its offset would make the group skip records of the new topic."""
+
+    async def commit_old_record(client: Client) -> None:
+        async with client:
+            async with client.consumer("orders", group="billing", commit="manual") as consumer:
+                old = await anext(aiter(consumer))
+                await cluster.spawn(make_anew(cluster.client()))
+                await cluster.spawn(place_orders(cluster.client(), 0, b"new", NEW))
+                new = await anext(aiter(consumer))
+                assert (old.value, new.value) == (b"old 0", b"new 0")
+                with pytest.raises(StaleMember, match="created again"):
+                    await consumer.commit(old)
+            with pytest.raises(UnknownTopic):
+                async with client.transaction("biller") as transaction:
+                    await transaction.commit_offsets("auditors", old)
+            assert pickle.loads(pickle.dumps(old)) == old == ConsumedRecord(*old)
+
+    with Cluster(seed=3) as cluster:
+        cluster.create_topic("orders", 1)
+        cluster.run(place_orders(cluster.client(), 0, b"old", 1))
+        cluster.run(commit_old_record(cluster.client()), limit_s=100)

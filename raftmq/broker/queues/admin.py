@@ -31,7 +31,7 @@ from raftmq.broker.view import MetadataView
 from raftmq.errors import InvalidArgument, Outcome, RaftmqError, UnknownQueueGroup
 from raftmq.ids import Offset, QueueId
 from raftmq.metadata.features import PARKINGS_NAMED
-from raftmq.metadata.image import PartitionRecord
+from raftmq.metadata.image import PartitionRecord, TopicRecord
 from raftmq.metadata.queue_groups import QueueGroupRecord
 from raftmq.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Refused, Resume, Seek, Sought
 from raftmq.partition.queues.group import QueueCounter, RecordState
@@ -151,13 +151,14 @@ class QueueAdminMethods:
         return Target(partition.group, LIMIT_MS, request.no_forward)
 
     async def peek(self, request: queue_pb2.PeekRequest, _context: CallContext) -> queue_pb2.PeekResponse:
-        partition, _, group = await self._leader(request)
+        partition, record, group = await self._leader(request)
         asked = PeekRequest(STATES[request.state], request.offset, request.max_messages or PEEK_DEFAULT)
         peeked, next_offset = await group.peek(asked)
         return queue_pb2.PeekResponse(
             header=self._view.header(partition.group),
             messages=[peeked_to_proto(message) for message in peeked],
             next_offset=next_offset,
+            topic_id=record.topic_id,
         )
 
     # -- redrive -----------------------------------------------------------------------------------------------------
@@ -172,7 +173,7 @@ class QueueAdminMethods:
         response_class: type[Message],
     ) -> Responders:
         """Who answers a request for parked messages that a filter chooses."""
-        topic = self._view.topic(request.topic)
+        topic = self._topic(request)
         expect_at_most(REDRIVE_MAX, request.max_messages, "max_messages")
         if request.filter.offsets and not request.HasField("partition"):
             raise InvalidArgument("is required where offsets are given", field="partition")
@@ -243,7 +244,7 @@ class QueueAdminMethods:
     # -- seek --------------------------------------------------------------------------------------------------------
 
     def _seek_target(self, request: queue_pb2.SeekGroupRequest) -> Responders:
-        wanted = self._view.partitions(self._view.topic(request.topic), request.partitions)
+        wanted = self._view.partitions(self._topic(request), request.partitions)
         match request.WhichOneof("position"):
             case None:
                 raise InvalidArgument("a position is required", field="offset")
@@ -316,7 +317,7 @@ class QueueAdminMethods:
     async def cancel(
         self, request: queue_pb2.CancelScheduledRequest, context: CallContext
     ) -> queue_pb2.CancelScheduledResponse:
-        partition, topic = self._partition(request), self._view.topic(request.topic)
+        partition, topic = self._partition(request), self._topic(request)
         records = [
             record
             for _, record in sorted(self._view.cluster.image.queue_groups.items())
@@ -336,8 +337,12 @@ class QueueAdminMethods:
 
     # -- requests ----------------------------------------------------------------------------------------------------
 
+    def _topic(self, request: Any) -> TopicRecord:
+        """Raises UnknownTopic if the request has a `topic_id`, and another topic has the name now."""
+        return self._view.topic(request.topic, topic_id=getattr(request, "topic_id", 0))
+
     def _partition(self, request: Any) -> PartitionRecord:
-        topic = self._view.topic(request.topic)
+        topic = self._topic(request)
         expect_set(request, "partition")
         return self._view.partition(topic, request.partition)
 
@@ -346,7 +351,7 @@ class QueueAdminMethods:
 
     async def _leader(self, request: Any) -> tuple[PartitionRecord, QueueGroupRecord, QueueGroupLeader]:
         """Of the queue group in the one partition that a request names, or ``_split`` has made it name."""
-        topic = self._view.topic(request.topic)
+        topic = self._topic(request)
         number = request.partitions[0] if _has_list(request) else request.partition
         partition, record = self._view.partition(topic, number), self._known_group(request)
         return partition, record, await self._view.queues.group(partition.group, record)

@@ -8,6 +8,8 @@ the node leads add what is ready there, side by side: each is asked for its shar
 A delivery token is opaque to clients, and worth nothing without the secret of its lease:
 
     version (1)  partition (4)  lease (8)  offset (8)  secret (16)      big-endian
+
+The secret also identifies the queue group and the cluster: see ``replica.queues.scope``.
 """
 
 from __future__ import annotations

@@ -162,7 +162,7 @@ def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled
 
 def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, now: Now) -> Status:
     """Acknowledge a record that was delivered, and that nobody has now. The secret of a lease is forgotten with it, so
-    the token is taken on trust: whoever may acknowledge could also receive the record."""
+    it cannot be compared here. The leader has checked that the token is of this group (``replica.queues.scope``)."""
     if not (0 < op.lease < group.next_lease and group.start <= offset < group.frontier):
         return Status.LEASE_EXPIRED
     if offset not in group.open:

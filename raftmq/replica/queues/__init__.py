@@ -6,6 +6,7 @@
           │   ├ lookahead     records that the group comes to know
           │   ├ sweeper       records that are too old, too many, or purged
           │   ├ worker_line   whose turn it is, where only one worker is active
+          │   ├ scope         ties delivery tokens to one group of one cluster
           │   └ peek          looking at records, and redriving parked ones
           ├ pending_receives  calls for messages, and those that may be repeated because their answer was lost
           └ records           decoded once for all workers that receive them

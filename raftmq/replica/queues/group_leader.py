@@ -63,6 +63,7 @@ from raftmq.replica.queues.requests import (
     SettleRequest,
     by_lease,
 )
+from raftmq.replica.queues.scope import LeaseScope
 from raftmq.replica.queues.settings import age_of, settings_of
 from raftmq.replica.queues.sweeper import Sweeper
 from raftmq.replica.queues.worker_line import WorkerLine
@@ -90,6 +91,7 @@ class QueueGroupLeader:
         self.queue = QueueId(record.id)
         self.record = record
         self._states = leader.machine.queues.groups
+        self._scope = LeaseScope(leader.settings_context().cluster_id, self.queue)
         self._pending: deque[PendingReceive] = deque()
         self._granted: dict[PendingReceive, None] = {}
         """Calls with a grant in flight."""
@@ -281,7 +283,7 @@ class QueueGroupLeader:
 
     async def settle(self, request: SettleRequest) -> list[Status]:
         """What became of each message."""
-        tokens, leases = request.tokens, by_lease(request.tokens)
+        tokens, leases = request.tokens, self._scope.without_foreign(by_lease(request.tokens), self.state)
         if request.undelivered and not self.leader.settings_context().has_sweeps:
             request = replace(request, undelivered=False)
         answers = await self.leader.execute_all(request.ops(self.queue, leases), request.timeout_ms)
@@ -462,7 +464,7 @@ class QueueGroupLeader:
                 self.leader.on_parked(self.leader.partition, self.queue)
 
     def _grant(self, pending: PendingReceive, count: int) -> None:
-        secret = self.leader.entropy(commands.SECRET_BYTES)
+        secret = self._scope.new_secret(self.leader.entropy)
         self._granting += count
         self._granted[pending] = None
 

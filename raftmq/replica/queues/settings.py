@@ -18,6 +18,8 @@ class SettingsContext(NamedTuple):
     """Of the topic. They share a drain rate."""
     cluster_version: int
     """What all nodes support."""
+    cluster_id: str = ""
+    """The id of the cluster, which goes into the secrets of leases (see ``scope``)."""
 
     @property
     def is_exact(self) -> bool:
