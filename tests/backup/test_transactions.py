@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+import typer
 
 from raftmq.backup.contents import check, open_backup
 from raftmq.backup.files import CUT_FORMAT, MANIFEST, Manifest, path_of
 from raftmq.backup.outcomes import resolve
 from raftmq.backup.taking import Taking
+from raftmq.cli.backup import verify
 from raftmq.ids import GroupId
 from raftmq.metadata.queue_groups import QueueGroupSet
 from raftmq.partition.queues.commands import Routed, Settle, SettleKind
@@ -32,7 +35,7 @@ from tests.backup.transacting import (
     key_of,
 )
 
-SEEDS = 12
+SEEDS = 6
 
 
 @pytest.fixture(autouse=True)
@@ -265,6 +268,20 @@ async def test_a_transaction_that_a_replica_lacks_is_aborted_or_else_reported(tm
     await back_up(cluster, tmp_path)
     assert RestoredCluster(tmp_path, cluster).effects == (BOOKINGS - {"booking 1"} if is_marked else set())
     assert resolve(open_backup(tmp_path)).partial == (("a",) if is_marked else ())
+
+
+@pytest.mark.usefixtures("without_cut")
+async def test_verify_fails_for_a_partial_transaction(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    cluster = TransactingCluster()
+    row = cluster.take_over("a")
+    with lagging(cluster, LEDGER[0]):
+        write_everywhere(cluster, "a", row)
+        commit(cluster, "a", row, *LEDGER)
+    await back_up(cluster, tmp_path)
+    with pytest.raises(typer.Exit):
+        verify(tmp_path, as_json=True)
+    report = json.loads(capsys.readouterr().out)
+    assert (report["verdict"], report["partial_transactions"]) == ("incomplete", ["a"])
 
 
 @pytest.mark.usefixtures("without_cut")

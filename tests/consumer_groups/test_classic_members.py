@@ -8,6 +8,7 @@ from raftmq.errors import GroupNotEmpty, PreconditionFailed, StaleMember, Unknow
 from raftmq.internal.v1 import groups_pb2
 from tests.consumer_groups.build import Log, joining, key
 from tests.consumer_groups.test_groups_machine import commit
+from tests.states import state_of
 
 
 def generation(number: int, *names: str) -> SetClassic:
@@ -47,6 +48,6 @@ def test_they_outlive_the_coordinator():
     restarted = Log(GroupsMachine())
     restarted.machine.restore(log.machine.all_rows())
     assert restarted.group.classic == log.group.classic
-    assert restarted.machine.all_rows() == log.machine.all_rows()
+    assert state_of(restarted.machine) == state_of(log.machine)
     log.do(SetClassic(None))
     assert log.machine.groups == {}, "nothing is left of it"

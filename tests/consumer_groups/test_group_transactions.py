@@ -22,7 +22,6 @@ from raftmq.consumer_groups.commands import (
     TopicsChanged,
     version_of,
 )
-from raftmq.consumer_groups.machine import GroupsMachine
 from raftmq.consumer_groups.pending import EXPIRY_MS
 from raftmq.consumer_groups.positions import Consumers, consumers_of
 from raftmq.consumer_groups.types import Position, TopicMetadata
@@ -37,6 +36,7 @@ from raftmq.errors import (
 )
 from raftmq.ids import ProducerId
 from raftmq.records.state import StateKind
+from tests import states
 from tests.consumer_groups.build import GROUP, ORDERS, Log, joining, key
 
 
@@ -58,10 +58,8 @@ def committed(log: Log, name: str = GROUP) -> dict[int, int]:
 
 def restarted(log: Log) -> Log:
     """Another replica, which begins with the rows of this one."""
-    again = Log(GroupsMachine())
-    again.machine.restore(log.machine.all_rows())
+    again = Log(states.restarted(log.machine))
     again.tick = log.tick
-    assert again.machine.all_rows() == log.machine.all_rows()
     return again
 
 

@@ -23,6 +23,7 @@ from raftmq.consumer_groups.types import Position, TopicMetadata
 from raftmq.errors import FencedMember, GroupNotEmpty, PreconditionFailed, StaleMember, UnknownGroup, UnknownMember
 from raftmq.ids import LogIndex
 from raftmq.records.state import CorruptState, PoisonEntry, StateKind
+from tests import states
 from tests.consumer_groups.build import GROUP, ORDERS, Log, joining, key
 from tests.coordinator.fakes import entry
 
@@ -272,9 +273,7 @@ def test_rows_bring_back_the_very_same_state() -> None:
             stored[kind, at] = value
     rows = [(kind, at, value) for (kind, at), value in sorted(stored.items())]
     assert rows == log.machine.all_rows()
-    again = GroupsMachine()
-    again.restore(rows)
-    assert again.all_rows() == rows
+    again = states.restarted(log.machine, rows)
     assert again.take_rows() == []
     other = Log(again)
     other.tick = log.tick

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, rule
 
 from raftmq.consumer_groups.commands import Commit, ConfirmRevocation, Expire, Join, Leave
-from raftmq.consumer_groups.machine import GroupsMachine
 from raftmq.consumer_groups.types import Assignor, Position, TopicMetadata, TopicPartition
 from raftmq.errors import RaftmqError
 from tests.consumer_groups.build import Log, joining
+from tests.states import restarted
 
 TOPICS = (TopicMetadata("orders", 7, 5), TopicMetadata("bills", 8, 2))
 PARTITIONS = [key for topic in TOPICS for key in topic.every()]
@@ -123,10 +123,7 @@ class Storm(RuleBasedStateMachine):
     @rule()
     def start_over(self) -> None:
         """A replica that begins with the rows is the same."""
-        machine = GroupsMachine()
-        machine.restore(self.log.machine.all_rows())
-        assert machine.all_rows() == self.log.machine.all_rows()
-        self.log.machine = machine
+        self.log.machine = restarted(self.log.machine)
 
     @invariant()
     def nobody_reads_what_another_one_reads(self) -> None:

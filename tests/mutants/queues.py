@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from copy import copy
 from dataclasses import replace
 from itertools import count
 from typing import Any
 
 from raftmq import status
 from raftmq.broker.queues import dead_letters
+from raftmq.broker.queues.admin import QueueAdminMethods
 from raftmq.broker.queues.dead_letters import DeadLetters
 from raftmq.client import settling
 from raftmq.client.key_runs import KeyRun
@@ -16,7 +18,7 @@ from raftmq.client.queue_message import Lease as Holding
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.retry import OutcomeTracker
 from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
-from raftmq.ids import Offset
+from raftmq.ids import LeaseId, Offset
 from raftmq.partition.message_ids import MessageIdOverlay, MessageIdTable
 from raftmq.partition.queues import ops, rows
 from raftmq.partition.queues.commands import DONE, Cancel, Redrive, Status
@@ -30,6 +32,7 @@ from raftmq.replica.partition_leader import PartitionLeader, SettledBatches
 from raftmq.replica.queues.group_leader import QueueGroupLeader
 from raftmq.replica.queues.peek import Peeked, PeekRequest
 from raftmq.replica.queues.requests import PublishRequest, SettleRequest
+from raftmq.replica.queues.scope import LeaseScope
 from raftmq.replica.queues.sweeper import Sweeper
 from raftmq.replica.queues.worker_line import WorkerLine
 from tests.mutants.table import Patch, instead, mutant
@@ -46,6 +49,7 @@ OWN = "tests/broker/test_own_leases.py"
 RUNS = "tests/sim/test_key_runs.py"
 IDS = "tests/broker/test_record_ids.py"
 TOGETHER = "tests/replica/test_verdicts_with_batch.py"
+STALE = "tests/broker/test_stale_handles.py"
 
 
 @mutant(AREA, LEASES, "test_an_acknowledgement_after_the_lease_is_refused_for_that_record_only")
@@ -511,3 +515,37 @@ def refused_records_not_counted(patch: Patch) -> None:
 def dropped_records_not_counted(patch: Patch) -> None:
     """Nobody counts what gave way."""
     patch.setattr(Overflows, "drop", lambda *_: None)
+
+
+@mutant(AREA, LEASES, "test_a_record_with_its_own_deadline_keeps_its_token_after_a_restart")
+def lease_origin_not_stored(patch: Patch) -> None:
+    """The row of a single message's lease lacks the lease that its token names."""
+
+    @instead(patch, Lease, "encode")
+    def encoding(encode: Any, self: Lease) -> Any:
+        stored = copy(self)
+        stored.origin = LeaseId(0)
+        return encode(stored)
+
+
+@mutant(AREA, LEASES, "test_a_late_acknowledgement_does_not_take_a_record_that_was_never_delivered")
+def late_ack_of_undelivered_record(patch: Patch) -> None:
+    """A late acknowledgement removes a message that was never delivered."""
+
+    @instead(patch, ops, "_ack_late")
+    def acknowledging(ack_late: Any, group: QueueGroup, op: Any, offset: int, *rest: Any) -> Any:
+        if offset in group.open and not group.records.deliveries[offset]:
+            group.records.set(group.records.deliveries, offset, 1)
+        return ack_late(group, op, offset, *rest)
+
+
+@mutant(AREA, STALE, "test_a_token_settles_only_messages_of_its_own_group")
+def late_ack_of_another_group(patch: Patch) -> None:
+    """A token of a deleted topic, or of another group, counts as a late acknowledgement."""
+    patch.setattr(LeaseScope, "without_foreign", lambda self, leases, state: leases)
+
+
+@mutant(AREA, STALE, "test_offsets_of_a_deleted_topic_cancel_redrive_drop_and_seek_nothing")
+def offset_of_a_deleted_topic(patch: Patch) -> None:
+    """An offset of a deleted topic cancels or drops a message of the topic that has its name now."""
+    patch.setattr(QueueAdminMethods, "_topic", lambda self, request: self._view.topic(request.topic))

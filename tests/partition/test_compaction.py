@@ -18,6 +18,7 @@ from raftmq.records.state import PoisonEntry, StateKind
 from tests.partition.queues.build import GROUP as QUEUE
 from tests.partition.queues.build import Partition as QueuePartition
 from tests.partition.test_transactions import Partition, record_of
+from tests.states import state_of
 
 SHOP = ProducerId(7)
 
@@ -84,7 +85,7 @@ def test_the_target_is_there_again_after_a_restart() -> None:
     again = PartitionMachine()
     again.restore([(kind, key, value) for kind, key, value in log.machine.take_rows() if value is not None])
     assert again.fold == asked
-    assert again.all_rows() == log.machine.all_rows()
+    assert state_of(again) == state_of(log.machine)
 
 
 def test_aborted_transactions_are_known_for_as_long_as_the_log_has_them() -> None:

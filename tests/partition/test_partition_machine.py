@@ -21,6 +21,7 @@ from raftmq.records.batch import BATCH_VERSION, check_batch, make_batch
 from raftmq.records.entry import CHAIN_START, LogEntry, seal
 from raftmq.records.state import CorruptState, PoisonEntry, StateKind
 from raftmq.v1 import types_pb2
+from tests.states import state_of
 
 EXPIRY_MS = 50
 
@@ -78,24 +79,12 @@ class LogBuilder:
         return self.entry(EntryKind.COMMAND, elapsed, inline=commands.encode(command))
 
 
-def snapshot(machine: PartitionMachine) -> tuple[object, ...]:
-    return (
-        machine.applied_index,
-        machine.next_offset,
-        machine.log_start_offset,
-        machine.log_tick,
-        machine.wall_ms,
-        sorted(machine.producers),
-        list(machine.message_ids),
-        machine.message_ids.total,
-        machine.message_ids.window,
-    )
-
-
 def test_a_new_partition_is_empty() -> None:
     machine = PartitionMachine()
     machine.restore([])
-    assert snapshot(machine) == (0, 0, 0, 0, 0, [], [], 0, DEFAULT_WINDOW)
+    assert not any((machine.applied_index, machine.next_offset, machine.log_start_offset, machine.log_tick))
+    assert not any((machine.wall_ms, list(machine.producers), list(machine.message_ids), machine.message_ids.total))
+    assert machine.message_ids.window == DEFAULT_WINDOW
     assert machine.take_rows() == []
 
 
@@ -264,10 +253,10 @@ def test_rows_taken_at_any_point_and_restored_equal_a_straight_replay(
             crashes = crashes - {index}
             restarted = PartitionMachine(EXPIRY_MS)
             restarted.restore((kind, key, value) for (kind, key), value in disk.items())
-    assert snapshot(restarted) == snapshot(straight)
+    assert state_of(restarted) == state_of(straight)
     installed = PartitionMachine(EXPIRY_MS)
     installed.restore(restarted.all_rows())
-    assert snapshot(installed) == snapshot(straight)
+    assert state_of(installed) == state_of(straight)
     write(disk, restarted)
     at_once: dict[tuple[StateKind, bytes], bytes] = {}
     write(at_once, straight)
@@ -286,7 +275,7 @@ def test_what_was_restored_is_not_written_again() -> None:
     log, machine, restarted = LogBuilder(), PartitionMachine(), PartitionMachine()
     machine.apply(log.data(1, producer=(1, 0, 0)))
     restarted.restore((kind, key, value) for kind, key, value in machine.take_rows() if value is not None)
-    assert snapshot(restarted) == snapshot(machine)
+    assert state_of(restarted) == state_of(machine)
     assert restarted.take_rows() == []
 
 
@@ -330,12 +319,12 @@ def test_an_entry_that_no_honest_leader_makes_is_poison_and_changes_nothing(
 ) -> None:
     log, machine = LogBuilder(), PartitionMachine()
     machine.apply(log.data(5, elapsed=10, producer=(1, 0, 0)))
-    before = snapshot(machine)
+    before = state_of(machine)
     machine.take_rows()
     entry = log.data(1, **overrides) if kind is EntryKind.DATA else log.entry(kind, **overrides)
     with pytest.raises(PoisonEntry, match=f"entry 2 of term 2 .*{reason}"):
         machine.apply(entry)
-    assert snapshot(machine) == before
+    assert state_of(machine) == before
     assert machine.take_rows() == []
 
 
@@ -353,11 +342,11 @@ def test_an_entry_that_no_honest_leader_makes_is_poison_and_changes_nothing(
 def test_a_batch_that_should_not_be_in_the_log_is_poison(producer: tuple[int, int, int], reason: str) -> None:
     log, machine = LogBuilder(), PartitionMachine()
     machine.apply(log.data(5, producer=(1, 3, 0)))
-    before = snapshot(machine)
+    before = state_of(machine)
     count = 5 if producer[2] == 0 else 1
     with pytest.raises(PoisonEntry, match=reason):
         machine.apply(log.data(count, producer=producer))
-    assert snapshot(machine) == before
+    assert state_of(machine) == before
 
 
 def test_message_ids_are_remembered_as_rows_in_the_order_of_the_log() -> None:
@@ -378,7 +367,7 @@ def test_message_ids_are_remembered_as_rows_in_the_order_of_the_log() -> None:
 def test_a_known_message_id_in_the_log_is_poison_and_a_forgotten_one_is_not() -> None:
     log, machine = LogBuilder(), PartitionMachine()
     machine.apply(log.data(1, message_id="a"))
-    before = snapshot(machine)
+    before = state_of(machine)
     again = log.data(1, message_id="a")
     with pytest.raises(PoisonEntry, match="should have been answered as a duplicate"):
         machine.apply(again)
@@ -387,7 +376,7 @@ def test_a_known_message_id_in_the_log_is_poison_and_a_forgotten_one_is_not() ->
     with pytest.raises(PoisonEntry, match="should have been refused: INVALID_ARGUMENT"):
         machine.apply(other)
     log.take_back(other, 0)
-    assert snapshot(machine) == before
+    assert state_of(machine) == before
     machine.apply(log.data(1, message_id="a", elapsed=DEFAULT_WINDOW.age_ms))
     [batch] = machine.message_ids
     assert (batch.number, batch.base_offset) == (1, 1)

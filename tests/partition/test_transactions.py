@@ -21,6 +21,7 @@ from raftmq.records.entry import LogEntry
 from raftmq.records.state import PoisonEntry
 from raftmq.v1 import types_pb2
 from tests.partition.test_partition_machine import LogBuilder
+from tests.states import restarted
 
 SHOP, TILL = ProducerId(7), ProducerId(8)
 
@@ -204,10 +205,7 @@ def test_a_restart_anywhere_changes_nothing(seed: int) -> None:
             committed += ended if commit else []
             log.end(producer, epochs[producer], commit=commit)
         if rng.random() < 0.1:
-            restored = PartitionMachine()
-            restored.restore(log.machine.all_rows())
-            assert restored.all_rows() == log.machine.all_rows()
-            log.machine = restored
+            log.machine = restarted(log.machine)
         assert log.machine.last_stable_offset >= stable, "it never falls"
         stable = log.machine.last_stable_offset
         assert log.seen() == sorted(offset for offset in committed if offset < stable)

@@ -17,6 +17,7 @@ from raftmq.transactions import commands
 from raftmq.transactions.commands import Change
 from raftmq.transactions.machine import Result, TransactionsMachine
 from raftmq.transactions.transaction import EPOCH_MAX, State, Transaction
+from tests.states import restarted
 
 PLACE = TopicPartition(7, 0)
 
@@ -247,9 +248,5 @@ def test_each_transaction_has_one_fate_whatever_comes_in_whatever_order(seed: in
             assert isinstance(change, commands.Finish), "it is forgotten before all parts knew"
         seen.append(after)
         if rng.random() < 0.1:
-            restored = TransactionsMachine()
-            restored.restore(log.machine.all_rows())
-            assert restored.transactions == log.machine.transactions
-            assert set(restored.unsettled) == set(log.machine.unsettled)
-            log.machine = restored
+            log.machine = restarted(log.machine)
     assert len(fates) > 10

@@ -34,6 +34,7 @@ from raftmq.raft.types import EntryKind
 from raftmq.records.batch import transaction_end
 from raftmq.records.state import StateKind
 from tests.partition.test_partition_machine import LogBuilder
+from tests.states import restarted
 
 GROUP = QueueId(7)
 SECRET = bytes(range(16))
@@ -154,12 +155,9 @@ class Partition:
                 self.disk[kind, key] = value
 
     def restart(self) -> None:
-        """Go on from what is on disk; what is written of it equals what there is."""
+        """Go on from what is on disk, which must lead to the same state."""
         self.flush()
         assert [(kind, key, value) for (kind, key), value in sorted(self.disk.items())] == self.machine.all_rows()
-        restarted = PartitionMachine()
-        restarted.restore((kind, key, value) for (kind, key), value in self.disk.items())
-        restarted.queues.check(self.now)
-        assert restarted.all_rows() == self.machine.all_rows()
-        assert restarted.take_rows() == []
-        self.machine = restarted
+        self.machine = restarted(self.machine, [(kind, key, value) for (kind, key), value in self.disk.items()])
+        self.machine.queues.check(self.now)
+        assert self.machine.take_rows() == []

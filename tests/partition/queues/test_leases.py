@@ -16,6 +16,7 @@ from raftmq.partition.queues.commands import (
     Refusal,
     Refused,
     Remove,
+    Retime,
     Settle,
     Settled,
     SettleKind,
@@ -213,3 +214,18 @@ def test_workers_whose_leases_are_over_take_no_room() -> None:
         leases.add(LeaseId(number), Lease(f"worker-{number}", SECRET, number, array("Q", [number])))
         leases.expire(number, most=1)
         assert len(leases._workers) <= SETTLED_MAX + 1
+
+
+def test_a_record_with_its_own_deadline_keeps_its_token_after_a_restart() -> None:
+    partition = Partition(QueueSettings(), records=2)
+    lease = partition.grant(lease_ms=100).lease
+    partition.ask(Retime(GROUP, lease, SECRET, [0], 1_000))
+    partition.restart()
+    assert partition.ack(lease, 0, elapsed=500) == (Status.OK,)
+
+
+def test_a_late_acknowledgement_does_not_take_a_record_that_was_never_delivered() -> None:
+    partition = Partition(QueueSettings(late_acks=True), records=2)
+    lease = partition.grant(1, lease_ms=100).lease
+    assert partition.ack(lease, 0, 1, elapsed=500) == (Status.OK, Status.LEASE_EXPIRED)
+    assert partition.grant().offsets == [1]
