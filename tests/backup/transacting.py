@@ -198,7 +198,7 @@ class TransactingCluster:
     # -- clients -----------------------------------------------------------------------------------------------------
 
     def client(self, name: str, *, keeps_epoch: bool) -> Iterator[None]:
-        """Run transactions of records, offsets and acknowledgements for ever. Some of them are aborted."""
+        """Run transactions of records, offsets and acknowledgements forever. Some of them are aborted."""
         row, rng = self.take_over(name), self.rng
         while True:
             transaction = f"{name}-{len(self.effects)}"

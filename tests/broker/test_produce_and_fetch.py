@@ -46,6 +46,7 @@ async def test_a_batch_goes_to_the_host_byte_for_byte_and_comes_back_with_a_rece
         header=HEADER,
         receipt=types_pb2.Receipt(
             topic="orders",
+            topic_id=1,
             partition=2,
             base_offset=0,
             count=2,

@@ -128,8 +128,9 @@ ANYTHING = {
     "Extend": {"alone"},
     "Release": {"undelivered"},
     "Peek": {"no_forward"},
-    "CancelScheduled": {"no_forward"},
-    "Redrive": {"rate_per_s", "dry_run"},
+    "CancelScheduled": {"no_forward", "topic_id"},
+    "Redrive": {"rate_per_s", "dry_run", "topic_id"},
+    "SeekGroup": {"topic_id"},
 }
 """Fields of which every value makes sense."""
 

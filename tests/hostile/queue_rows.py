@@ -10,7 +10,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.hostile.group_rows import BAD_TRANSACTIONS
-from tests.hostile.node import bodies
+from tests.hostile.node import CANARY_ID, bodies
 from tests.hostile.rows import BAD_DEPTHS
 
 QUEUE = "/raftmq.v1.Queue"
@@ -225,6 +225,13 @@ def _tended(topic: str) -> Iterator[Parts]:
     yield tend("SeekGroup", "not to the earliest", "earliest", earliest=False)
     yield tend("SeekGroup", "of an unknown partition", "partitions[0]", "UNKNOWN_PARTITION", partitions=[2**32 - 1])
     yield tend("SeekGroup", "an unknown group", "group", "UNKNOWN_QUEUE_GROUP", earliest=True)
+    for method, fields in (
+        ("Redrive", {}),
+        ("DropParked", {}),
+        ("SeekGroup", {"earliest": True}),
+        ("CancelScheduled", {"partition": 0, "offset": 1}),
+    ):
+        yield tend(method, "another topic's id", "topic_id", "UNKNOWN_TOPIC", topic_id=CANARY_ID, **fields)
     yield tend("ResumeGroup", "an unknown group", "group", "UNKNOWN_QUEUE_GROUP")
     yield tend("CancelScheduled", "of no partition", "partition", offset=1)
     yield tend("CancelScheduled", "at no offset", "offset", partition=0)
