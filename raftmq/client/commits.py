@@ -166,9 +166,7 @@ def expect_read(
     the offsets came from, as far as they are known."""
     for key in partitions:
         if key in owned and topic_ids.get(key, owned[key].topic_id) != owned[key].topic_id:
-            raise StaleMember(
-                f"topic {key[0]} has been deleted and created again", field="offsets"
-            )
+            raise StaleMember(f"topic {key[0]} has been deleted and created again", field="offsets")
         is_older = hand is not None and hand.key == key and hand.is_lost
         if key not in owned or owned[key].is_lost or is_older:
             raise StaleMember(f"this consumer does not read {key[0]}/{key[1]} (any more)", field="offsets")
