@@ -92,8 +92,8 @@ Key = tuple[Resource, str]
 @frozen
 class UserRules:
     by_name: Mapping[Key, Rule] = field(default_factory=lambda: MappingProxyType({}))
-    prefix_lengths: frozenset[int] = frozenset()
-    """Of all prefixes that any of them has, or once had: a decision looks at no others."""
+    prefix_lengths: frozenset[int] = field(default=frozenset(), compare=False)
+    """The prefix lengths that a lookup tries. It may include those of deleted rules, so equality ignores it."""
 
     def matching(self, resource: Resource, name: str) -> Iterator[Rule]:
         if rule := self.by_name.get((resource, name)):
@@ -111,29 +111,29 @@ def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
     """`rules`, of which each of `changed` replaces the one for the same user, resource and name. One that neither
     allows nor denies is gone."""
     by_user: dict[str, dict[Key, Rule]] = {}
+    lengths: dict[str, set[int]] = {}
     for rule in changed:
         if rule.user not in by_user:
             known = rules.get(rule.user)
             by_user[rule.user] = {} if known is None else copied(known.by_name)
+            lengths[rule.user] = set(() if known is None else known.prefix_lengths)
+        if rule.name.endswith("*"):
+            lengths[rule.user].add(len(rule.name) - 1)
         if rule.allow | rule.deny:
             by_user[rule.user][rule.resource, rule.name] = rule
         else:
             by_user[rule.user].pop((rule.resource, rule.name), None)
     after = copied(rules)
     for user, by_name in by_user.items():
-        lengths = {len(rule.name) - 1 for rule in changed if rule.user == user and rule.name.endswith("*")}
-        if user in rules:
-            lengths |= rules[user].prefix_lengths
-        after[user] = UserRules(MappingProxyType(by_name), frozenset(lengths))
+        after[user] = UserRules(MappingProxyType(by_name), frozenset(lengths[user]))
         if not by_name:
             del after[user]
     return MappingProxyType(after)
 
 
 def copied(mapping: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
-    """Return a mutable copy of `mapping`. The copy must be fast, because the metadata log is replayed from its first
-    entry and each event copies the mappings that it changes. ``dict(mapping)`` reads a proxy key by key, and takes
-    thirty times as long."""
+    """Return a mutable copy of `mapping`. The copy must be fast, because each event copies the mappings that it
+    changes. ``dict(mapping)`` reads a proxy key by key, and takes thirty times as long."""
     return cast("dict[KeyT, ValueT]", mapping) | {}
 
 

@@ -37,14 +37,23 @@ from raftmq.records.state import PoisonEntry, TopicKind
 from raftmq.replica.installing import IncomingSnapshot
 
 NOT_THERE = "it was not on the disk that was backed up"
+METADATA_GENERATION = Generation(CONTROLLER_GROUP + 1)
+"""The generation that a restore writes the metadata to."""
 
 
 class MetadataLog:
-    """Replays the controller's log from its first entry."""
+    """Builds the metadata image from the parts of a backup's metadata file.
+
+    If the cluster had truncated its metadata log, the file starts with a snapshot: head, state, end, and the entries up
+    to the index of the state. Otherwise it starts with the first entry of the log. Later entries follow in both cases.
+    """
 
     def __init__(self) -> None:
         self._machine = MetadataMachine()
         self.end: LogEntry | None = None
+        self.snapshot: IncomingSnapshot | None = None
+        """The snapshot that the file starts with, if any."""
+        self._snapshot_end: SnapshotEnd | None = None
 
     @property
     def image(self) -> MetadataImage:
@@ -54,8 +63,30 @@ class MetadataLog:
     def next_index(self) -> LogIndex:
         return LogIndex(self._machine.applied_index + 1)
 
-    def take(self, entries: Iterable[LogEntry]) -> None:
-        """Replay `entries`. Raises CorruptEntry, and PoisonEntry for entries that this version does not understand."""
+    def take(self, part: SnapshotPart) -> None:
+        """Add the next part. Raises CorruptEntry, and PoisonEntry for entries that this version does not understand."""
+        if self.snapshot is not None and not self.snapshot.is_whole:
+            self._continue_snapshot(self.snapshot, part)
+        elif isinstance(part, SnapshotEntries):
+            self._replay(part.entries)
+        elif isinstance(part, SnapshotHead) and self.end is None:
+            self.snapshot = IncomingSnapshot(METADATA_GENERATION, part, None)
+        else:
+            raise CorruptEntry("there is something else among the entries of the log")
+
+    def _continue_snapshot(self, snapshot: IncomingSnapshot, part: SnapshotPart) -> None:
+        if isinstance(part, SnapshotHead):
+            raise CorruptEntry("the snapshot has a second head")
+        if isinstance(part, SnapshotEnd):
+            self._snapshot_end = part  # It can only be checked after the entries.
+        else:
+            snapshot.take(part)
+        if self._snapshot_end is not None and snapshot.next_index > snapshot.meta.index:
+            snapshot.take(self._snapshot_end)
+            assert isinstance(snapshot.machine, MetadataMachine)
+            self._machine, self.end = snapshot.machine, snapshot.end
+
+    def _replay(self, entries: Iterable[LogEntry]) -> None:
         for entry in entries:
             chain = CHAIN_START if self.end is None else self.end.chain
             if entry.index != self.next_index or not chain_follows(chain, entry):
@@ -100,7 +131,8 @@ class Backup:
         }
 
     def metadata_entries(self) -> Iterator[SnapshotEntries]:
-        return _entries_of(read_parts(self.directory, self.manifest.files[0]))
+        parts = read_parts(self.directory, self.manifest.files[0])
+        return (part for part in parts if isinstance(part, SnapshotEntries))
 
 
 def open_backup(directory: Path) -> Backup:
@@ -111,12 +143,14 @@ def open_backup(directory: Path) -> Backup:
         raise DamagedBackup("the manifest names no metadata")
     metadata = MetadataLog()
     try:
-        for part in _entries_of(read_parts(directory, manifest.files[0])):
-            metadata.take(part.entries)
+        for part in read_parts(directory, manifest.files[0]):
+            metadata.take(part)
     except CorruptEntry as error:
         raise DamagedBackup(f"the metadata: {error}") from error
     except PoisonEntry as error:
         raise NoBackup(f"this raftmq is older than the cluster that was backed up: {error}") from error
+    if metadata.end is None:
+        raise DamagedBackup("the metadata is incomplete")
     problems = {GroupId(missing.group): missing.problem for missing in manifest.missing}
     held: list[Held] = []
     missing: list[MissingPartition] = []
@@ -239,10 +273,3 @@ def _end(directory: Path, held: Held) -> Offset:
             machine.restore([row for row in part.rows if row[0] is StateKind.APPLIED])
             return machine.next_offset
     raise DamagedBackup(f"partition {held.partition.partition} of {held.topic.name} has no state")
-
-
-def _entries_of(parts: Iterator[SnapshotPart]) -> Iterator[SnapshotEntries]:
-    for part in parts:
-        if not isinstance(part, SnapshotEntries):
-            raise DamagedBackup("there is something else among the entries of a log")
-        yield part

@@ -6,7 +6,7 @@
       manifest.json        lists the files, with a checksum of each file and of the manifest, and the partitions that
                            could not be read. Written last: without a manifest, the backup was interrupted and cannot
                            be used
-      metadata             the log of the controller's group
+      metadata             the log of the controller's group, after a snapshot if the log was truncated
       partitions/<group>   state and log of one partition
 
 A file consists of "RMQB", the format (u16), and frames: length (u32), CRC-32C (u32), and a part of a snapshot, encoded
@@ -40,6 +40,8 @@ INCOMPLETE_FORMAT = 2
 """Of a manifest that names missing partitions: releases that know nothing of them refuse it."""
 COMPACTED_FORMAT = 3
 """Of one with compacted partitions."""
+METADATA_SNAPSHOT_FORMAT = 4
+"""The format of a manifest whose metadata file starts with a snapshot."""
 MANIFEST = "manifest.json"
 _METADATA, _PARTITIONS = "metadata", "partitions"
 _HEADER = struct.Struct(">4sH")
@@ -103,6 +105,8 @@ class Manifest:
     """Sorted by group."""
     has_bases: bool = False
     """Whether there are compacted partitions."""
+    has_metadata_snapshot: bool = False
+    """Whether the metadata file starts with a snapshot."""
 
     @property
     def size(self) -> int:
@@ -110,8 +114,9 @@ class Manifest:
 
     def encode(self) -> bytes:
         found = INCOMPLETE_FORMAT if self.missing else FORMAT
-        content = {"format": COMPACTED_FORMAT if self.has_bases else found, **asdict(self)}
-        for name in ("missing", "has_bases"):
+        found = COMPACTED_FORMAT if self.has_bases else found
+        content = {"format": METADATA_SNAPSHOT_FORMAT if self.has_metadata_snapshot else found, **asdict(self)}
+        for name in ("missing", "has_bases", "has_metadata_snapshot"):
             if not content[name]:
                 del content[name]
         return (json.dumps({"checksum": _checksum(content), **content}, indent=1) + "\n").encode()
@@ -122,10 +127,10 @@ class Manifest:
         try:
             content = json.loads(text)
             checksum, found = content.pop("checksum"), content.pop("format")
-            if found not in (FORMAT, INCOMPLETE_FORMAT, COMPACTED_FORMAT):
+            if found not in (FORMAT, INCOMPLETE_FORMAT, COMPACTED_FORMAT, METADATA_SNAPSHOT_FORMAT):
                 raise NoBackup(
-                    f"the backup has format {found!r}, this raftmq reads up to {COMPACTED_FORMAT}: use the one that "
-                    "made it"
+                    f"the backup has format {found!r}, this raftmq reads up to {METADATA_SNAPSHOT_FORMAT}: use the "
+                    "one that made it"
                 )
             if checksum != _checksum({"format": found, **content}):
                 raise DamagedBackup(f"{MANIFEST} fails its checksum")

@@ -13,13 +13,14 @@ from pathlib import Path
 
 from raftmq.controller.formation import FORMATION_KEY, Formation
 from raftmq.errors import UnknownPartition
-from raftmq.ids import GroupId, LogIndex, Offset
-from raftmq.machines import new_machine
+from raftmq.ids import CONTROLLER_GROUP, GroupId, LogIndex, Offset
+from raftmq.machines import machine_of
 from raftmq.ports import ReplicaRow, SnapshotBase, SnapshotEntries, SnapshotHead, StateKind, StorageRefused
 from raftmq.raft.types import SnapshotMeta
 from raftmq.records.base import ROW
 from raftmq.records.entry import LogEntry
 from raftmq.replica.base import read_part
+from raftmq.replica.copying import expect_metadata_entry
 from raftmq.replica.outgoing_snapshot import OutgoingSnapshot
 from raftmq.rpc.snapshot_codec import encode_part
 from raftmq.storage.database import Database
@@ -54,14 +55,15 @@ class DiskSource:
 
     async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]:
         row = self._row(group_id)
+        expect_metadata_entry(row, LogIndex(first))
         entries = self._logs.read_entries(row.generation, LogIndex(first), LogIndex(last), PART_BYTES)
         return encode_part(SnapshotEntries(tuple(entries))).SerializeToString(), row.raft_start
 
     async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
         """Yield the state at the end of the log: the state that was written last, with the later log entries
-        applied. Of a compacted partition, yield the base and the log, too."""
+        applied. For a compacted partition and for the metadata, also yield the base, if any, and the log."""
         row = self._row(group_id)
-        end, machine = self._end(row), new_machine(row.kind)
+        end, machine = self._end(row), machine_of(row.group, row.kind)
         machine.restore(
             [(kind, key, value) for kind in StateKind for key, value in self._logs.state(row.generation, kind)]
         )
@@ -74,7 +76,7 @@ class DiskSource:
         yield encode_part(head).SerializeToString()
         for part in OutgoingSnapshot(row.generation, head, machine.all_rows()).ending():
             yield encode_part(part).SerializeToString()
-        if base is None:
+        if base is None and group_id != CONTROLLER_GROUP:
             return
         offset, index = Offset(0), row.raft_start
         while records := read_part(self._logs, row.generation, offset, PART_BYTES):

@@ -18,7 +18,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from raftmq.backup.adapting import Continued, adapt
-from raftmq.backup.contents import Backup, PartitionParts
+from raftmq.backup.contents import METADATA_GENERATION, Backup, PartitionParts
 from raftmq.backup.files import NoBackup
 from raftmq.backup.planning import Plan, plan
 from raftmq.config import ClusterConfig
@@ -194,7 +194,7 @@ def _write_empty(writer: _Writer, backup: Backup, plan: Plan, me: ReplicaId) -> 
 
 
 def _write_metadata(writer: _Writer, backup: Backup, plan: Plan) -> None:
-    generation = Generation(CONTROLLER_GROUP + 1)
+    generation = METADATA_GENERATION
     for part in backup.metadata_entries():
         writer.write([PutEntries(generation, part.entries)])
     end = backup.metadata.end
@@ -203,8 +203,11 @@ def _write_metadata(writer: _Writer, backup: Backup, plan: Plan) -> None:
     configured = log.add(EntryKind.MEMBERSHIP, MEMBERSHIP_VERSION, encode_membership(plan.controller))
     for first in range(0, len(plan.events), EVENTS_AT_ONCE):
         log.add(EntryKind.COMMAND, events.VERSION, events.encode(plan.events[first : first + EVENTS_AT_ONCE]))
-    empty = ReplicaRow(CONTROLLER_GROUP, generation, HardState(), (), kind=TopicKind.RECORDS)
-    writer.write([PutEntries(generation, tuple(log.added)), PutReplica(_row(empty, configured, plan.controller, log))])
+    row = ReplicaRow(CONTROLLER_GROUP, generation, HardState(), (), kind=TopicKind.RECORDS)
+    if (snapshot := backup.metadata.snapshot) is not None:
+        row = snapshot.row(row)
+        writer.write(snapshot.state_ops())
+    writer.write([PutEntries(generation, tuple(log.added)), PutReplica(_row(row, configured, plan.controller, log))])
 
 
 def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: Continued) -> ReplicaRow:

@@ -21,7 +21,7 @@ from typing import Protocol
 from raftmq.backup import files
 from raftmq.backup.contents import NOT_THERE, MetadataLog
 from raftmq.backup.files import FileEntry, Manifest, MissingPartition, PartFile
-from raftmq.errors import DataLoss, NotFound, RaftmqError, Unavailable
+from raftmq.errors import DataLoss, NotFound, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId
 from raftmq.internal.v1 import peer_pb2
 from raftmq.metadata.image import MetadataImage, PartitionRecord, TopicRecord
@@ -49,7 +49,7 @@ RETAKEN_MAX = 20
 
 
 class Source(Protocol):
-    """The cluster that is backed up. ``raftmq.client.cluster.Backups`` implements this."""
+    """The cluster that is backed up. ``raftmq.client.cluster.Backups`` implements this. `node_id` 0 means any node."""
 
     async def log_end(self, group_id: int) -> int: ...
     async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]: ...
@@ -118,13 +118,13 @@ class Taking:
         files.begin(self.directory)
         began_ms = self.now_ms()
         metadata = PartFile(self.directory, CONTROLLER_GROUP)
-        await self._read_metadata(metadata)
+        metadata = await self._read_metadata(metadata)
         stages = in_stages(self._metadata.image)
         wanted = [partition for stage in stages for partition in stage]
         while stages:
             self.progress.partitions = len(wanted)
             await self._take(stages)
-            await self._read_metadata(metadata)
+            metadata = await self._read_metadata(metadata)
             stages = _with_added(self._metadata.image, wanted)
             known = set(wanted)
             wanted += [partition for stage in stages for partition in stage if partition not in known]
@@ -140,6 +140,7 @@ class Taking:
             files=(metadata.finish("", 0, self._metadata.next_index - 1), *_entries(wanted)),
             missing=missing,
             has_bases=any(one.entry is not None and one.head is not None and one.head.base for one in wanted),
+            has_metadata_snapshot=self._metadata.snapshot is not None,
         )
         files.end(self.directory, manifest)
         return manifest
@@ -156,16 +157,33 @@ class Taking:
 
     # -- metadata ----------------------------------------------------------------------------------------------------
 
-    async def _read_metadata(self, file: PartFile) -> None:
-        """Read the metadata log from the first entry that has not been read yet to its present end."""
+    async def _read_metadata(self, file: PartFile) -> PartFile:
+        """Append the entries of the metadata log that have not been read yet to `file`. If some of them were truncated,
+        start the file again with a snapshot. Returns the file that holds the metadata."""
         last = LogIndex(await self.source.log_end(CONTROLLER_GROUP))
         while (first := self._metadata.next_index) <= last:
-            part, _ = await self._read(CONTROLLER_GROUP, first, last)
             try:
-                self._metadata.take(part.entries)
-            except CorruptEntry as error:
-                raise DataLoss(f"the metadata: {error}") from error
-            file.append([part])
+                part, _ = await self._read(CONTROLLER_GROUP, first, last)
+            except PreconditionFailed:
+                return await self._read_metadata_snapshot(last)
+            self._add_metadata(file, part)
+        return file
+
+    async def _read_metadata_snapshot(self, at_least: LogIndex) -> PartFile:
+        file, self._metadata = PartFile(self.directory, CONTROLLER_GROUP), MetadataLog()
+        async for data in self.source.read_state(CONTROLLER_GROUP, at_least, 0):
+            self._add_metadata(file, _decoded(data))
+            self._read_bytes(len(data))
+        if self._metadata.next_index <= at_least:
+            raise Unavailable("a node sent an incomplete snapshot of the metadata")
+        return file
+
+    def _add_metadata(self, file: PartFile, part: SnapshotPart) -> None:
+        try:
+            self._metadata.take(part)
+        except CorruptEntry as error:
+            raise DataLoss(f"the metadata: {error}") from error
+        file.append([part])
 
     def _settle(self, wanted: Iterable[_Wanted]) -> tuple[MissingPartition, ...]:
         """Compare the partitions with the newest metadata, which a restored cluster starts from: discard partitions

@@ -250,8 +250,6 @@ class BackupService:
         group_id = self._group(request.group_id)
         if request.min_index > NUMBER_MAX:
             raise InvalidArgument(f"is {request.min_index}, at most {NUMBER_MAX}", field="min_index")
-        if group_id == CONTROLLER_GROUP:
-            raise InvalidArgument("the controller keeps no state beside its log", field="group_id")
         async with aclosing(self._copies.state(group_id, LogIndex(request.min_index))) as parts:
             async for part in parts:
                 answer = backup_pb2.ReadStateResponse(part=encode_part(part).SerializeToString())

@@ -376,6 +376,8 @@ STATE_TIMEOUT_MS = 86_400_000
 """For reading the state of one partition from one node. A compacted one comes with all of its records ..."""
 PART_TIMEOUT_S = 600.0
 """... so that it is each part that is waited for."""
+STATE_ATTEMPTS = 3
+"""How often each node is asked for a state that any node can send. A truncation of the log interrupts such a read."""
 
 
 class Backups(ClientPart):
@@ -400,7 +402,14 @@ class Backups(ClientPart):
 
     async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
         """The parts of the state that one node has, as of entry `min_index` or later. The node is asked once. Raises
-        UnknownNode, and NotReady where the node has no replica that has reached `min_index`."""
+        UnknownNode, and NotReady where the node has no replica that has reached `min_index`.
+
+        If `node_id` is 0, the nodes are asked in turn until one sends the whole state, which is buffered in memory.
+        """
+        if not node_id:
+            for part in await self._read_state_from_any(group_id, min_index):
+                yield part
+            return
         channel = self._router.metadata.node(node_id)
         request = backup_pb2.ReadStateRequest(group_id=group_id, min_index=min_index)
         async with aclosing(channel.read(channel.backup.ReadState, request, timeout_ms=STATE_TIMEOUT_MS)) as answers:
@@ -413,6 +422,16 @@ class Backups(ClientPart):
                 if answer is None:
                     return
                 yield answer.part
+
+    async def _read_state_from_any(self, group_id: int, min_index: int) -> list[bytes]:
+        await self._router.refresh_quietly()
+        failure: RaftmqError = Unavailable("no node of the cluster is known")
+        for node_id in sorted(self._router.metadata.image.nodes) * STATE_ATTEMPTS:
+            try:
+                return [part async for part in self.read_state(group_id, min_index, node_id)]
+            except RaftmqError as error:
+                failure = error
+        raise failure
 
     async def learn(self, node_ids: Sequence[int]) -> None:
         """Refresh the metadata if it lacks the address of any of these nodes."""

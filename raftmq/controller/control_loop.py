@@ -1,5 +1,5 @@
-"""The regular upkeep of the cluster by each node: it registers itself, and as the controller's leader fences nodes and
-balances leaders.
+"""The regular upkeep of the cluster by each node: it registers itself, and as the controller's leader fences nodes,
+balances leaders and truncates the metadata log.
 
 **Sessions.** A node holds a session while its frames arrive. Fencing takes a node out of placement and out of the
 targets of leadership transfers. It never stops a group that has its quorum, so fencing by mistake costs balance, never
@@ -100,6 +100,7 @@ class ControlLoop:
                 await self._register()
                 if self._leads():
                     self.metadata_group.follow(self._controller.image)
+                    self._controller.truncation.propose_if_due(self._clock.tick())
                     await self._controller.upgrade.rise(CALL_TIMEOUT_MS)
                     await self._watch_sessions()
                     if rounds % BALANCE_EVERY == 0:

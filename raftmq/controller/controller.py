@@ -21,6 +21,7 @@ from raftmq.controller.decisions import Decide, Decisions, too_late
 from raftmq.controller.producer_ids import ALLOCATE_PRODUCER_IDS, ProducerIds
 from raftmq.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
 from raftmq.controller.reconciler import ReplayProgress
+from raftmq.controller.truncation import MetadataTruncation
 from raftmq.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -84,6 +85,7 @@ class Controller:
         self.queue_groups = QueueGroups(self)
         self.producer_ids = ProducerIds(self)
         self.upgrade = Upgrade(self, host.replicas.heartbeats, config.timeouts.downgrade_window_ms)
+        self.truncation = MetadataTruncation(host)
         self.internal_partitions = INTERNAL_PARTITIONS
         self._decisions = Decisions(host, self._replayed)
         self._changed = asyncio.Event()

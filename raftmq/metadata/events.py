@@ -14,7 +14,7 @@ from enum import IntEnum
 from typing import Any, get_args
 
 from raftmq.frozen import frozen
-from raftmq.ids import BootCount, GroupId, NodeId, PartitionId, ProducerId, ReplicaId
+from raftmq.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId
 from raftmq.internal.v1 import storage_pb2
 from raftmq.metadata.access import RulesSet
 from raftmq.metadata.exchanges import ExchangeDeclared, ExchangeEvent
@@ -236,15 +236,25 @@ def encode(events: Sequence[Event]) -> bytes:
     return storage_pb2.MetadataRecord(events=[_to_proto(event) for event in events]).SerializeToString()
 
 
+def encode_truncation(raft_start: LogIndex) -> bytes:
+    """Encode the command that removes the entries before `raft_start` from the log. It has no events."""
+    return storage_pb2.MetadataRecord(raft_start=raft_start).SerializeToString()
+
+
 def decode(body: bytes, version: int) -> list[Event]:
     """Decode the events in an entry's body. Raises PoisonEntry if this version does not understand all of them."""
+    return decode_command(body, version)[0]
+
+
+def decode_command(body: bytes, version: int) -> tuple[list[Event], LogIndex]:
+    """Like `decode`, but also return the index before which the entry truncates the log, or 0 if it does not."""
     if version != VERSION:
         raise PoisonEntry(f"events of version {version}; this node understands {VERSION} and must be upgraded")
     try:
         message = parse_strictly(storage_pb2.MetadataRecord, body)
     except ValueError as error:
         raise PoisonEntry(f"events that cannot be read: {error}") from None
-    return [_from_proto(event) for event in message.events]
+    return [_from_proto(event) for event in message.events], LogIndex(message.raft_start)
 
 
 _CLASSES: dict[str, type[Event]] = {

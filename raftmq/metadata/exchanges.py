@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from enum import IntEnum
+from itertools import count
 from typing import TYPE_CHECKING, NamedTuple
 
 from raftmq.access.rules import is_own
@@ -74,21 +75,34 @@ class Bindings(Collection[Binding]):
     """The bindings of an exchange in an image, in the order in which they were added. To find, add or remove one takes
     hardly longer among thousands."""
 
-    __slots__ = ("_all",)
+    __slots__ = ("next_position", "positions")
+
+    positions: SharedMap[Binding, int]
+    """Each binding gets a higher position than all earlier ones. Snapshots use this to preserve the order."""
+    next_position: int
 
     def __init__(self, bindings: Iterable[Binding] = ()) -> None:
-        self._all: SharedMap[Binding, None] = (
-            bindings._all if isinstance(bindings, Bindings) else SharedMap(dict.fromkeys(bindings))
-        )
+        if isinstance(bindings, Bindings):
+            self.positions, self.next_position = bindings.positions, bindings.next_position
+        else:
+            self.positions = SharedMap(dict(zip(dict.fromkeys(bindings), count())))
+            self.next_position = len(self.positions)
+
+    @classmethod
+    def restored(cls, positions: Mapping[Binding, int], next_position: int) -> Bindings:
+        """Return the bindings that a snapshot holds. `positions` must be in ascending order."""
+        bindings = cls()
+        bindings.positions, bindings.next_position = SharedMap(positions), next_position
+        return bindings
 
     def __contains__(self, binding: object) -> bool:
-        return binding in self._all
+        return binding in self.positions
 
     def __iter__(self) -> Iterator[Binding]:
-        return iter(self._all)
+        return iter(self.positions)
 
     def __len__(self) -> int:
-        return len(self._all)
+        return len(self.positions)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Bindings | tuple) and tuple(self) == tuple(other)
@@ -97,13 +111,14 @@ class Bindings(Collection[Binding]):
         return repr(tuple(self))
 
     def changed(self, added: Iterable[Binding] = (), removed: Iterable[Binding] = ()) -> Bindings:
-        after = Bindings(self)
-        after._all = self._all.changed(dict.fromkeys(added), removed)
+        after, positions = Bindings(self), dict(zip(dict.fromkeys(added), count(self.next_position)))
+        after.positions = self.positions.changed(positions, removed)
+        after.next_position += len(positions)
         return after
 
     def touched_since(self, before: Collection[Binding]) -> list[Binding] | None:
         """Those that were added or removed since `before`, in that order. None: that is not known."""
-        return self._all.touched_since(before._all) if isinstance(before, Bindings) else None
+        return self.positions.touched_since(before.positions) if isinstance(before, Bindings) else None
 
 
 @frozen
@@ -196,6 +211,17 @@ def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage
             return _without_ways(image, [(exchange, binding)])
 
 
+def index_ways(exchanges: Iterable[ExchangeRecord]) -> Ways:
+    """Build the index of the bindings and alternates that lead to each topic and exchange."""
+    ways: dict[Destination, dict[Way, None]] = {}
+    for exchange in exchanges:
+        if exchange.alternate:
+            ways.setdefault(("", exchange.alternate), {})[exchange.name, None] = None
+        for binding in exchange.bindings:
+            ways.setdefault((binding.topic, binding.exchange), {})[exchange.name, binding] = None
+    return SharedMap({destination: SharedMap(found) for destination, found in ways.items()})
+
+
 def without_ways_to(image: MetadataImage, topic: str) -> MetadataImage:
     """Return the image in which nothing leads to a topic that was deleted."""
     return _without_ways(image, image.ways[topic, ""]) if (topic, "") in image.ways else image
@@ -241,7 +267,7 @@ HEADERS_MAX = 16
 """Headers that a binding may have."""
 HEADER_NAME_BYTES_MAX = 256
 HEADER_VALUE_BYTES_MAX = 1024
-"""Limited because every node holds all bindings in memory, and in the metadata log, which is never truncated."""
+"""Limited because every node holds all bindings in memory."""
 LABEL_BYTES_MAX = 4096
 SNS_LABEL_BYTES_MAX = 32 * 1024
 NAME_SHOWN = 100

@@ -18,7 +18,7 @@ from raftmq.metadata import events
 from raftmq.metadata.access import RulesSet
 from raftmq.metadata.checks import fits, present
 from raftmq.metadata.events import Event, OperationKind
-from raftmq.metadata.exchanges import ExchangeEvent, ExchangeRecord, Ways, replay_exchange, without_ways_to
+from raftmq.metadata.exchanges import ExchangeEvent, ExchangeRecord, Ways, index_ways, replay_exchange, without_ways_to
 from raftmq.metadata.maps import SharedMap, differences, with_changes, without
 from raftmq.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord, replay_queue_group
 from raftmq.metadata.quota import QuotaEvent, Quotas, replay_quota
@@ -324,6 +324,22 @@ class MetadataImage:
     def at(self, version: LogIndex) -> MetadataImage:
         """The same image with another version: the log index of the entry that was replayed."""
         return replace(self, version=version)
+
+    def reindexed(self) -> MetadataImage:
+        """Return the image with its indexes rebuilt from its records. Snapshots store only the records."""
+        by_topic: dict[int, tuple[QueueGroupRecord, ...]] = {}
+        for _, group in sorted(self.queue_groups.items()):
+            by_topic[group.topic_id] = (*by_topic.get(group.topic_id, ()), group)
+        places = {partition.group: (topic.name, partition.partition) for topic, partition in self.partitions()}
+        return replace(
+            self,
+            groups=SharedMap(dict(sorted(places.items()))),
+            topic_names=SharedMap({topic.topic_id: name for name, topic in self.topics.items()}),
+            loads=_loaded({}, (partition for _, partition in self.partitions())),
+            queue_groups_by_topic=SharedMap(by_topic),
+            ways=index_ways(self.exchanges.values()),
+            binding_count=sum(len(exchange.bindings) for exchange in self.exchanges.values()),
+        )
 
     def digest(self) -> str:
         """A digest of the image, 32 hexadecimal digits. Nodes with the same release of raftmq compute the same digest

@@ -1,15 +1,19 @@
-"""The state machine of the controller's group. It replays the committed log of group 0 to build the metadata image.
+"""The state machine of the controller's group. It applies the committed log of group 0 to the metadata image.
 
-It stores no state on disk: the log of group 0 is small, and is replayed from its first entry at every start.
+From cluster version 13 on, the image is stored as rows (``rows.py``) and the log is truncated, so a node starts from
+the rows. Before that version nothing is stored and the whole log is kept, because a node may still be downgraded to a
+release that replays the log from its first entry.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 
-from raftmq.ids import WallMs
-from raftmq.metadata import events
+from raftmq.ids import LogIndex, WallMs
+from raftmq.internal.v1 import storage_pb2
+from raftmq.metadata import events, rows
 from raftmq.metadata.events import Event
+from raftmq.metadata.features import METADATA_SNAPSHOTS
 from raftmq.metadata.image import MetadataImage
 from raftmq.raft.types import EntryKind
 from raftmq.records.entry import LogEntry
@@ -17,7 +21,7 @@ from raftmq.records.state import PoisonEntry, StateKind, StateMachine, poison
 
 
 class MetadataMachine(StateMachine):
-    """The metadata of the cluster on one node, up to the last applied entry. The whole log is kept.
+    """The metadata of the cluster on one node, up to the last applied entry.
 
     If `apply` raises PoisonEntry, the controller's group must stop on this node. The state has not changed then.
     """
@@ -25,10 +29,24 @@ class MetadataMachine(StateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.image = MetadataImage()
+        self._stored_image, self._stored_index = self.image, self.applied_index
+        """The image and the applied index that the rows taken so far amount to."""
+
+    @property
+    def has_snapshots(self) -> bool:
+        """Whether the cluster version allows storing the image and truncating the log."""
+        return self.image.cluster_version >= METADATA_SNAPSHOTS
 
     def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
-        if list(stored):
-            raise ValueError("the controller's group keeps no rows")
+        found = list(stored)
+        if not found:
+            return
+        if any(kind is not StateKind.METADATA for kind, _, _ in found):
+            raise ValueError("the metadata has a row that belongs to another kind of group")
+        self.image, applied = rows.decode((key, value) for _, key, value in found)
+        self.applied_index, self.raft_start = LogIndex(applied.applied_index), LogIndex(applied.raft_start)
+        self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)
+        self._stored_image, self._stored_index = self.image, self.applied_index
 
     def apply(self, entry: LogEntry) -> list[Event]:
         """Apply a committed entry, and return its events in order. Raises PoisonEntry; the state has not changed
@@ -47,22 +65,39 @@ class MetadataMachine(StateMachine):
         return happened
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """No rows, ever."""
-        return []
+        """Return all rows in key order. `restore` rebuilds the present state from them."""
+        changes = self._changes_since(MetadataImage())
+        return [(StateKind.METADATA, key, value) for key, value in changes if value is not None]
 
     def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
-        """No rows, ever."""
-        return []
+        """Return the rows that have changed since the last call, in key order. They must be written in one batch. The
+        first call after the cluster version allows snapshots returns the whole image."""
+        if not self.has_snapshots or self._stored_index == self.applied_index:
+            return []
+        changes = self._changes_since(self._stored_image)
+        self._stored_image, self._stored_index = self.image, self.applied_index
+        return [(StateKind.METADATA, key, value) for key, value in changes]
+
+    def _changes_since(self, before: MetadataImage) -> list[rows.Change]:
+        applied = storage_pb2.AppliedRow(
+            applied_index=self.applied_index, log_tick=self.log_tick, wall_ms=self.wall_ms, raft_start=self.raft_start
+        )
+        return [rows.header(self.image, applied), *sorted(rows.changes(before, self.image).items())]
 
     def _replay(self, entry: LogEntry) -> list[Event]:
         """Replay all events of an entry, or none of them if one fails."""
         image = self.image
         try:
-            happened = events.decode(entry.inline, entry.version)
+            happened, raft_start = events.decode_command(entry.inline, entry.version)
             for event in happened:
                 image = image.replay(event)
         except PoisonEntry as error:
             raise poison(entry, f"holds what cannot be replayed: {error}") from None
+        if raft_start and not self.has_snapshots:
+            raise poison(entry, f"truncates the log at cluster version {self.image.cluster_version}")
+        if raft_start > entry.index:
+            raise poison(entry, f"truncates the log before entry {raft_start}, which comes after it")
+        self.raft_start = max(self.raft_start, raft_start)
         if happened:
             self.image = image.at(entry.index)
         return happened

@@ -1,9 +1,9 @@
 """Mappings that never change, from which changed ones are made without copying them, and that know what differs.
 
-An image has thousands of topics and bindings, an event changes one of them, and every node replays every event at each
-start. So a changed mapping shares the bulk of its entries with the one that it was made from, and has a small
-dictionary of its own on top. That is folded into a new bulk when it has grown to about the square root of it, or when
-somebody goes through all entries anyway. Keys are in the order that a ``dict`` would have.
+An image has thousands of topics and bindings, an event changes one of them, and every node replays every event. So a
+changed mapping shares the bulk of its entries with the one that it was made from, and has a small dictionary of its own
+on top. That is folded into a new bulk when it has grown to about the square root of it, or when somebody goes through
+all entries anyway. Keys are in the order that a ``dict`` would have.
 
 Whoever follows images (replicas, routers) asks for the keys that differ from the mapping that it saw last, and does
 work for those only.
@@ -140,8 +140,15 @@ def differences(
 ) -> list[tuple[ValueT | None, ValueT | None]]:
     """(old, new) of each key whose value is another object `after` than `before`. None: there is no such key. It takes
     no longer than there are differences, if one mapping was made from the other."""
+    return [(before.get(key), after.get(key)) for key in changed_keys(before, after)]
+
+
+def changed_keys(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list[KeyT]:
+    """Return the keys of the `differences`."""
     if after is before:
         return []
+    if not before:
+        return list(after)
     keys = touched(before, after)
-    pairs = ((before.get(key), after.get(key)) for key in (dict.fromkeys((*before, *after)) if keys is None else keys))
-    return [(old, new) for old, new in pairs if old is not new]
+    candidates = dict.fromkeys((*before, *after)) if keys is None else keys
+    return [key for key in candidates if before.get(key) is not after.get(key)]

@@ -48,6 +48,8 @@ class StateKind(IntEnum):
     """One row a key that was processed; its number follows."""
     QUEUE_HELD = 26
     """One row a record that outlives the log; the key is its offset alone, 8 bytes big-endian."""
+    METADATA = 32
+    """All rows of the controller's group; ``metadata/rows.py`` describes their keys."""
 
 
 class TopicKind(IntEnum):

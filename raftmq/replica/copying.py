@@ -12,10 +12,10 @@ import asyncio
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager
 
-from raftmq.errors import DataLoss, NotReady, Overloaded
+from raftmq.errors import DataLoss, NotReady, Overloaded, PreconditionFailed
 from raftmq.frozen import frozen
-from raftmq.ids import GroupId, LogIndex
-from raftmq.ports import SnapshotBase, SnapshotEntries, SnapshotPart, StorageError
+from raftmq.ids import CONTROLLER_GROUP, GroupId, LogIndex
+from raftmq.ports import ReplicaRow, SnapshotBase, SnapshotEntries, SnapshotPart, StorageError
 from raftmq.replica.manager import ReplicaManager
 from raftmq.replica.outgoing_snapshot import PART_BYTES, OutgoingSnapshot, capture_snapshot
 from raftmq.replica.replica import Replica
@@ -50,8 +50,9 @@ class LogCopies:
         self._logs = _Places("logs")
 
     async def state(self, group_id: GroupId, at_least: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
-        """Head, state and end, as of one moment at which entry `at_least` was applied; then, if the partition is
-        compacted, the base and the log, since these fit only together. To be closed by who breaks off.
+        """Head, state and end, as of one moment at which entry `at_least` was applied. For a compacted
+        partition the base and the log follow, since these fit only together. For the metadata its short log follows.
+        The caller must close the generator if it stops early.
 
         Raises Overloaded, DataLoss, and NotReady where this replica does not come to such a moment soon.
         """
@@ -61,7 +62,7 @@ class LogCopies:
                 yield cut.head
                 for part in cut.ending(PART_BYTES):
                     yield part
-                if cut.has_base:
+                if cut.has_base or group_id == CONTROLLER_GROUP:
                     async with aclosing(self._compacted(group, cut)) as parts:
                         async for compacted in parts:
                             yield compacted
@@ -87,13 +88,14 @@ class LogCopies:
         """Committed entries from `first` on, up to `last`; one at least, then until there are `max_bytes`.
 
         Raises NotReady where this replica does not know yet that `last` is committed, or its log changes under each
-        read, Overloaded, and DataLoss.
+        read, Overloaded, DataLoss, and the error of `expect_metadata_entry`.
         """
         with self._logs.taken():
             for is_last in (False, True):  # what is damaged stays damaged; a bit that was flipped on its way does not
                 group = _present(self._replicas, group_id)
                 if group.machine.applied_index < last or group.node.persisted_index < last:
                     raise NotReady(f"this replica holds entry {last} of group {group_id}, or knows of it, only later")
+                expect_metadata_entry(group.row, first)
                 if first < group.row.raft_start:
                     return LogPart(SnapshotEntries(()), group.row.raft_start)
                 try:
@@ -147,6 +149,20 @@ class _Places:
             yield
         finally:
             self._taken -= 1
+
+
+def expect_metadata_entry(row: ReplicaRow, index: LogIndex) -> None:
+    """Raise PreconditionFailed if `row` belongs to the metadata, and the entry at `index` was truncated.
+
+    Partitions answer such a read without entries. The backup command of releases before cluster version 13 expects the
+    whole metadata log, and would repeat the read forever.
+    """
+    if row.group == CONTROLLER_GROUP and index < row.raft_start:
+        raise PreconditionFailed(
+            f"the metadata log is truncated before entry {row.raft_start}: make the backup with the version of raftmq "
+            "that the nodes run",
+            field="first_index",
+        )
 
 
 def _present(replicas: ReplicaManager, group_id: GroupId) -> Replica:

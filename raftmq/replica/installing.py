@@ -20,8 +20,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from raftmq.frozen import frozen
-from raftmq.ids import Generation, GroupId, LogIndex, NodeId, Term
-from raftmq.machines import new_machine
+from raftmq.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Term
+from raftmq.machines import AnyMachine, new_machine
+from raftmq.metadata.machine import MetadataMachine
 from raftmq.partition.machine import PartitionMachine
 from raftmq.ports import (
     DiskLevel,
@@ -55,14 +56,15 @@ if TYPE_CHECKING:
 class IncomingSnapshot:
     """One snapshot on its way into ``generation``. Is a ``replica.Installable`` once ``is_whole``."""
 
-    def __init__(self, generation: Generation, head: SnapshotHead, kind: TopicKind) -> None:
-        """`head` begins with the sender's first entry; `kind` is the replica's. Raises CorruptEntry."""
+    def __init__(self, generation: Generation, head: SnapshotHead, kind: TopicKind | None) -> None:
+        """`head` begins with the sender's first entry. `kind` is the kind of the replica's topic, or None for the
+        metadata. Raises CorruptEntry."""
         if head.first_index != head.raft_start:
             raise CorruptEntry(f"a snapshot from entry {head.first_index} on has nothing before it here")
         self._base = IncomingBase(head.base) if head.base else None
         self.generation = generation
         self.extents = Extents()
-        self.machine = new_machine(kind)
+        self.machine: AnyMachine = MetadataMachine() if kind is None else new_machine(kind)
         self.is_whole = False
         self._start, self._anchor = head.raft_start, head.anchor
         self._end: LogEntry | None = None
@@ -232,7 +234,7 @@ class SnapshotInstaller:
     def order(self, group: Replica) -> None:
         """The leader of `group` wants this replica to get a snapshot. It says so again while there is no room."""
         leader = group.node.leader
-        if leader is None or group.id in self._fetching or not self._has_room():
+        if leader is None or group.id in self._fetching or not self._has_room(group.id):
             return
         self._fetching.add(group.id)
         known = self._snapshots.get(group.id)
@@ -259,7 +261,7 @@ class SnapshotInstaller:
         ):
             self._discard(group)
             return True  # this source cannot go on with what is here: the next fetch begins anew
-        if isinstance(part, SnapshotEntries) and not self._has_room():
+        if isinstance(part, SnapshotEntries) and not self._has_room(group_id):
             return True  # the next fetch goes on from here; the end of one that is whole makes room, and may come
         try:
             snapshot = self._expecting(group, part)
@@ -280,9 +282,10 @@ class SnapshotInstaller:
         """No more parts will come for now."""
         self._fetching.discard(group_id)
 
-    def _has_room(self) -> bool:
-        """This disk takes records. Without room for those of a log there is none for all of them at once."""
-        return self._owner.heartbeats.disk is not DiskLevel.FULL
+    def _has_room(self, group_id: GroupId) -> bool:
+        """Whether the disk has room for a snapshot of the group. A full disk still accepts the metadata: it is small,
+        and it may tell the node to delete topics."""
+        return group_id == CONTROLLER_GROUP or self._owner.heartbeats.disk is not DiskLevel.FULL
 
     def sweep(self) -> None:
         """Drop snapshots that are no longer fetched because their replica has caught up by appends."""
@@ -305,7 +308,8 @@ class SnapshotInstaller:
             if known is not None and known.continues(part):
                 return known
             self._discard(group)
-            known = self._snapshots[group.id] = IncomingSnapshot(self._owner.new_generation(), part, group.row.kind)
+            kind = None if group.id == CONTROLLER_GROUP else group.row.kind
+            known = self._snapshots[group.id] = IncomingSnapshot(self._owner.new_generation(), part, kind)
             self._owner.write(group.set_installing(known.generation))
         if known is None:
             raise CorruptEntry("a snapshot begins with its head")

@@ -372,6 +372,11 @@ class LogMaintenance:
         start, index = min(before.log_start_offset, wanted), min(before.raft_start, command.raft_start)
         return TrimCommand(start, index) if start > log_start else None
 
+    def removable(self, group: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:
+        """Return the first entry that the leader of a log without records must keep, and the bytes before it. Up to
+        `held_bytes_max` bytes are kept for replicas that are behind."""
+        return _released(group.extents, len(group.extents), self._needed_from(group, now), held_bytes_max)
+
     def _needed_from(self, group: Replica, now: Tick) -> LogIndex:
         """The first entry that some replica does not have which may come back for it soon. One that has not answered
         in this term has none; one that was silent for long is not waited for: it will need a snapshot."""

@@ -73,6 +73,11 @@ class Opening:
             raise StorageError(
                 f"group {row.group}: derived state is at log index {machine.applied_index}, the log ends at {last}"
             )
+        if machine.applied_index < row.raft_start - 1:
+            raise StorageError(
+                f"group {row.group}: derived state is at log index {machine.applied_index}, "
+                f"the log begins at {row.raft_start}"
+            )
         restored = InitialState(
             hard_state=row.hard_state,
             memberships=row.memberships,

@@ -8,8 +8,9 @@ appends do not wait behind it.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol, TypeVar
@@ -17,7 +18,7 @@ from typing import Protocol, TypeVar
 import structlog
 
 from raftmq.errors import DataLoss, Overloaded, RaftmqError, Unavailable
-from raftmq.ids import Generation, GroupId, LogIndex, NodeId, Offset
+from raftmq.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Offset
 from raftmq.measure import Histogram
 from raftmq.ports import (
     BatchRow,
@@ -40,7 +41,8 @@ T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
 AT_ONCE = 2
-"""Snapshots that one node sends, and that it receives, at the same time. The others wait, or come again."""
+"""Maximum number of partition snapshots that a node sends at the same time, and that it receives. The metadata has the
+same limit separately: a node cannot serve clients without it, so it must not wait behind large partitions."""
 CUT_TRIES = 200
 CUT_PAUSE_S = 0.01
 
@@ -133,14 +135,16 @@ class SnapshotSender:
         self.part_bytes = PART_BYTES
         """About how much goes into one part."""
         self._bytes_per_s = bytes_per_s
-        self._sending = 0
+        self._sending = Counter[bool]()
+        """The number of transfers in flight, by whether they carry the metadata."""
         self.stats = Transfers()
 
     async def send(self, group_id: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
         """The parts of a snapshot of this node's replica, as of now. Raises Overloaded, Unavailable, DataLoss."""
-        if self._sending >= AT_ONCE:
-            raise Overloaded(f"this node is sending {self._sending} snapshots already", retry_after_ms=1000)
-        self._sending += 1
+        is_metadata = group_id == CONTROLLER_GROUP
+        if self._sending[is_metadata] >= AT_ONCE:
+            raise Overloaded(f"this node is sending {AT_ONCE} snapshots already", retry_after_ms=1000)
+        self._sending[is_metadata] += 1
         try:
             with self.stats.one():
                 group, cut = await self._cut(group_id, from_index)
@@ -150,7 +154,7 @@ class SnapshotSender:
                             self.stats.carried(part)
                             yield part
         finally:
-            self._sending -= 1
+            self._sending[is_metadata] -= 1
             self._replicas.touch(group_id)  # its base has stood still
 
     async def _parts(self, group_id: GroupId, cut: OutgoingSnapshot) -> AsyncGenerator[SnapshotPart, None]:
@@ -225,7 +229,7 @@ class SnapshotReceiver:
     async def _receive(self, order: SnapshotFetch) -> None:
         log = _log.bind(group=order.group, source=order.node, first=order.from_index)
         try:
-            async with self._turn:
+            async with nullcontext() if order.group == CONTROLLER_GROUP else self._turn:
                 log.info("fetching snapshot")
                 with self.stats.one():
                     await self._take_all(order)

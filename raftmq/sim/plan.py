@@ -13,6 +13,7 @@ from random import Random
 
 from raftmq.assembly import NodeCore
 from raftmq.client.types import Acks
+from raftmq.controller.truncation import HELD_BYTES_MAX, LOG_BYTES_MAX
 from raftmq.frozen import frozen
 from raftmq.sim import queueing
 from raftmq.sim.compacting import CompactionPlan, draw_compaction
@@ -105,6 +106,10 @@ class Plan:
     depth: DepthPlan | None = None
     transactions: TransactionPlan | None = None
     compaction: CompactionPlan | None = None
+    metadata_log_bytes: int = LOG_BYTES_MAX
+    """The size at which the metadata log is truncated."""
+    metadata_held_bytes: int = HELD_BYTES_MAX
+    """How much of the metadata log is kept for a node that is behind."""
 
     @property
     def partitions(self) -> list[Partition]:
@@ -112,6 +117,8 @@ class Plan:
 
     def tune(self, assembly: NodeCore) -> None:
         """Have a node that is about to start behave so."""
+        truncation = assembly.controller.truncation
+        truncation.log_bytes_max, truncation.held_bytes_max = self.metadata_log_bytes, self.metadata_held_bytes
         self.retention.tune(assembly)
         if self.group is not None:
             self.group.tune(assembly)
@@ -188,8 +195,15 @@ def draw(seed: int) -> Plan:
     rng = Random(f"together {seed}")  # of its own, too
     if plan.group is not None and rng.random() < SHARED:
         _share_topic(rng, plan)
+    _truncate_metadata(Random(f"metadata {seed}"), plan)
     plan.steps.sort(key=lambda step: step.at)
     return plan
+
+
+def _truncate_metadata(rng: Random, plan: Plan) -> None:
+    """Most seeds truncate the metadata log every few entries, so that a node that was down needs a snapshot."""
+    plan.metadata_log_bytes = rng.choice((150, 150, 150, 600, LOG_BYTES_MAX))
+    plan.metadata_held_bytes = rng.choice((0, 0, HELD_BYTES_MAX))
 
 
 def _add_senders(plan: Plan, election: int, most: int) -> None:

@@ -8,7 +8,18 @@ from __future__ import annotations
 import struct
 
 from raftmq.frozen import frozen
-from raftmq.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Offset, ReplicaId, StoreId, Term
+from raftmq.ids import (
+    CONTROLLER_GROUP,
+    BootCount,
+    Generation,
+    GroupId,
+    LogIndex,
+    NodeId,
+    Offset,
+    ReplicaId,
+    StoreId,
+    Term,
+)
 from raftmq.internal.v1 import peer_pb2, storage_pb2
 from raftmq.ports import Anchor, LostTail, ReplicaRow, StorageError
 from raftmq.raft.types import HardState, Membership
@@ -22,6 +33,9 @@ class UnknownFormat(StorageError):
 
 
 REPLICA_FORMAT = 1
+TRUNCATED_METADATA_FORMAT = 2
+"""Marks the row of group 0 once its log is truncated. The fields are the same, but releases that need the whole log
+refuse to open the disk and ask for the release that wrote it."""
 STORE_FORMAT = 1
 
 _CRC = struct.Struct(">I")
@@ -33,7 +47,7 @@ _CRC = struct.Struct(">I")
 def encode_replica(row: ReplicaRow) -> bytes:
     """Serialise a row of ``raft``. Equal rows give equal bytes: members are sorted."""
     message = storage_pb2.ReplicaRow(
-        format=REPLICA_FORMAT,
+        format=TRUNCATED_METADATA_FORMAT if row.group == CONTROLLER_GROUP and row.raft_start > 1 else REPLICA_FORMAT,
         group=row.group,
         generation=row.generation,
         term=row.hard_state.term,
@@ -64,10 +78,10 @@ def decode_replica(value: bytes) -> ReplicaRow:
         message = parse_strictly(storage_pb2.ReplicaRow, value)
     except ValueError as error:
         raise StorageError(f"a replica's row cannot be read: {error}") from error
-    if message.format != REPLICA_FORMAT:
+    if message.format not in (REPLICA_FORMAT, TRUNCATED_METADATA_FORMAT):
         raise UnknownFormat(
-            f"a replica's row has format {message.format}, this version reads {REPLICA_FORMAT}: "
-            "start the version of raftmq that wrote it"
+            f"a replica's row has format {message.format}, this version reads {REPLICA_FORMAT} and "
+            f"{TRUNCATED_METADATA_FORMAT}: start the version of raftmq that wrote it"
         )
     if len(message.anchor_chain) != CHAIN_BYTES:
         raise StorageError(f"a chain hash has {CHAIN_BYTES} bytes, this one {len(message.anchor_chain)}")

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from google.protobuf.message import DecodeError
 
 from raftmq.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset
-from raftmq.machines import machine_of, new_machine
+from raftmq.machines import machine_of
 from raftmq.ports import Anchor, ReplicaRow, StateKind, StorageError
 from raftmq.raft.types import EntryKind
 from raftmq.records.entry import CorruptEntry, LogEntry, chain_follows, crc32c, decode
@@ -123,6 +123,8 @@ class _Check:
         self._machine = machine_of(row.group, row.kind)
         self._stored = self._read_state()
         self._applied = self._applied_index()
+        self._replayed_rows: dict[tuple[StateKind, bytes], bytes] | None = None
+        """The rows that a replay of the log gives at the applied index, once the replay has come that far."""
         self._last: LogEntry | None = None
         self._at_applied: LogEntry | None = None
         self._memberships = dict(row.memberships)
@@ -255,9 +257,11 @@ class _Check:
         end = self._row.raft_start - 1 if last is None else last.index
         if self._applied > end:
             report.problem(f"derived state is at log index {self._applied}, the log ends at {end}")
-        if self._row.group == CONTROLLER_GROUP or not self._stored:
+        if not self._stored:
+            if self._row.group == CONTROLLER_GROUP and self._row.raft_start > 1:
+                report.problem(f"there is no derived state, and the log begins at entry {self._row.raft_start}")
             return
-        machine = new_machine(self._row.kind)
+        machine = machine_of(self._row.group, self._row.kind)
         try:
             machine.restore([(kind, key, value) for (kind, key), value in self._stored.items()])
         except CorruptState as error:
@@ -267,16 +271,15 @@ class _Check:
             report.problem(
                 f"derived state is at offset {machine.next_offset}, the log has {self._at_applied.next_offset} there"
             )
-        if not self._replays:
+        replayed = self._replayed_rows
+        if replayed is None and not self._replays and self._row.group != CONTROLLER_GROUP:
             report.notes.append("producers' state was not compared: the log no longer goes back to its first entry")
-            return
-        replayed = {(kind, key): value for kind, key, value in self._machine.take_rows() if value is not None}
-        if self._machine.applied_index == self._applied and replayed != self._stored:
+        if replayed is not None and replayed != self._stored:
             kind, key = min(key for key, _ in replayed.items() ^ self._stored.items())
             report.problem(f"derived state is not what a replay gives: {kind.name.lower()} {key.hex()}")
 
     def _replay(self, entry: LogEntry) -> None:
-        until = self._row.commit_index if self._row.group == CONTROLLER_GROUP else self._applied
+        until = max(self._applied, self._row.commit_index) if self._row.group == CONTROLLER_GROUP else self._applied
         if not self._replays or entry.index > until:
             return
         try:
@@ -284,6 +287,10 @@ class _Check:
         except (PoisonEntry, AssertionError) as error:
             self._replays = False
             self._report.problem(f"the log cannot be replayed: {error}")
+            return
+        if entry.index == self._applied:
+            rows = self._machine.take_rows()
+            self._replayed_rows = {(kind, key): value for kind, key, value in rows if value is not None}
 
     def _read_state(self) -> dict[tuple[StateKind, bytes], bytes]:
         logs, generation = StoredLogs(self._database), self._row.generation
@@ -294,8 +301,9 @@ class _Check:
             return {}
 
     def _applied_index(self) -> LogIndex:
-        machine = new_machine(self._row.kind)
-        applied = [(kind, key, value) for (kind, key), value in self._stored.items() if kind is StateKind.APPLIED]
+        machine = machine_of(self._row.group, self._row.kind)
+        kinds = (StateKind.APPLIED, StateKind.METADATA)
+        applied = [(kind, key, value) for (kind, key), value in self._stored.items() if kind in kinds]
         try:
             machine.restore(applied)
         except CorruptState:

@@ -32,7 +32,6 @@ def backup_rows() -> Iterator[Row]:
         yield row(f"{BACKUP}/ReadLog", what, request, reason, field)
     for what, field, reason, asked in (
         ("of no partition", "group_id", UNKNOWN, backup_pb2.ReadStateRequest(group_id=FAR)),
-        ("of the controller", "group_id", INVALID, backup_pb2.ReadStateRequest()),
         ("of 2^64 - 1", "min_index", INVALID, backup_pb2.ReadStateRequest(group_id=1, min_index=FAR)),
     ):
         yield Row(what, f"{BACKUP}/ReadState", bodies([asked]), reason, field)

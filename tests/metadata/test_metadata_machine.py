@@ -86,6 +86,6 @@ def test_entries_are_applied_once_and_in_order(index: int) -> None:
         machine.apply(entry(index, EntryKind.NOOP))
 
 
-def test_there_is_nothing_to_restore() -> None:
+def test_rows_of_other_groups_are_refused() -> None:
     with pytest.raises(CorruptState):
         MetadataMachine().restore([(StateKind.APPLIED, b"", b"")])

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from raftmq.metadata.image import MetadataImage
 from raftmq.partition.machine import PartitionMachine
 from raftmq.raft.core import Core
 from raftmq.raft.types import HardState
@@ -23,6 +24,13 @@ def producers_missing_from_the_snapshot(patch: Patch) -> None:
     patch.setattr(
         PartitionMachine, "all_rows", lambda self: [row for row in rows(self) if row[0] != StateKind.PRODUCER]
     )
+
+
+@mutant(AREA, "tests/metadata/test_rows.py", "test_a_restarted_machine_has_the_state_of_one_that_replayed_the_log")
+def metadata_index_not_rebuilt(patch: Patch) -> None:
+    """A node that reads the metadata from rows does not rebuild the index of how many replicas each node holds."""
+    reindexed = MetadataImage.reindexed
+    patch.setattr(MetadataImage, "reindexed", lambda self: replace(reindexed(self), loads={}))
 
 
 def _row(patch: Patch, other: Any) -> None:

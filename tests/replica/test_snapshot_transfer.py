@@ -155,7 +155,7 @@ async def test_a_receiver_whose_disk_hangs_lets_its_source_go(
             await parts.aclose()
 
     await received(world, away, leader, fetch)
-    assert source._sending == 0
+    assert source._sending.total() == 0
     assert world.group(away).row.installing is not None
 
 

@@ -85,7 +85,7 @@ def trimmed(group: GroupId, generation: Generation, entries: list[LogEntry]) -> 
 
 
 def controller() -> list[WriteOp]:
-    """Group 0 with a no-op in its log: it keeps no rows."""
+    """Group 0 with a no-op in its log. It has no rows, because its cluster version is 1."""
     row = ReplicaRow(CONTROLLER_GROUP, Generation(1), HardState(TERM), ((LogIndex(0), MEMBERS),), LogIndex(1))
     return [PutReplica(row), PutEntries(Generation(1), tuple(real_log(1)))]
 

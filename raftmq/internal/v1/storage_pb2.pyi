@@ -724,16 +724,20 @@ class MetadataRecord(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EVENTS_FIELD_NUMBER: _builtins.int
+    RAFT_START_FIELD_NUMBER: _builtins.int
+    raft_start: _builtins.int
+    """Truncates the log: replicas remove the entries before this index. Since cluster version 13."""
     @_builtins.property
     def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___MetadataEvent]: ...
     def __init__(
         self,
         *,
         events: _abc.Iterable[Global___MetadataEvent] | None = ...,
+        raft_start: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "raft_start", b"raft_start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,6 +21,7 @@ def all_invariants(nodes: dict[int, SimNode], oracle: Oracle, histories: Histori
         log.CommittedEpochs(), log.BatchesWhole(), log.LogStart(histories), log.Receipts(nodes),
         log.WithinDepth(), clients.ServedMetadata(oracle), metadata.Topics(histories), metadata.ToldLeaders(),
         metadata.DeletedStays(), metadata.Incarnations(), groups.OnlyGrowing(), groups.OneOwner(),
+        metadata.EqualImages(histories),
         groups.EqualGroups(), clients.ClientHistory(), queues.ExclusiveToken(), queues.NoRedelivery(),
         queues.NoVanish(), queues.Attempts(), queues.LeasesApart(), queues.OnePlace(), queues.KeyOrder(),
         queues.EffectivelyOnce(), queues.DeadLetters(), queues.Limits(), queues.OneActiveWorker(),

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable
+from dataclasses import fields
 
 from raftmq.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Term
 from raftmq.metadata import events
+from raftmq.metadata.image import MetadataImage
+from raftmq.metadata.machine import MetadataMachine
 from raftmq.raft.types import EntryKind
 from raftmq.records.entry import LogEntry
 from raftmq.sim.invariants.base import Final, Invariant, Sight
@@ -169,3 +172,29 @@ class Incarnations(Invariant):
                 f"{node.process.name} is start {info.boot} of disk {info.store}, the metadata says "
                 f"{known.boot_count} of {known.id.store}",
             )
+
+
+class EqualImages(Invariant):
+    """C7: the image of every node equals a replay of the whole metadata log up to the node's applied index, in every
+    field and index. This holds whether the node has replayed the log, read its stored rows, or installed a snapshot."""
+
+    name = "C7 equal images"
+
+    def __init__(self, histories: Histories) -> None:
+        self._history = histories.of(CONTROLLER_GROUP)
+        self._reference = MetadataMachine()
+        self._images = [self._reference.image]
+        """The reference image after each entry, by log index."""
+
+    def saw(self, sight: Sight) -> None:
+        machine = sight.group.machine
+        if not isinstance(machine, MetadataMachine) or not sight.has_applied:
+            return
+        for index in range(len(self._images), machine.applied_index + 1):
+            self._reference.apply(self._history.entry(LogIndex(index)))
+            self._images.append(self._reference.image)
+        image, expected = machine.image, self._images[machine.applied_index]
+        if image != expected:
+            names = [field.name for field in fields(MetadataImage)]
+            differing = [name for name in names if getattr(image, name) != getattr(expected, name)]
+            self.violated(f"{sight} at entry {machine.applied_index}: {differing} differ from a replay of the log")
