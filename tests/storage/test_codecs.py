@@ -132,7 +132,7 @@ def test_equal_replica_rows_have_equal_bytes(members: list[ReplicaId]) -> None:
     assert encode_replica(shuffled) == encode_replica(ordered)
 
 
-@pytest.mark.parametrize("fmt", [0, 2, 77])
+@pytest.mark.parametrize("fmt", [0, 3, 77])
 def test_a_replica_row_of_another_format_is_refused(fmt: int) -> None:
     message = storage_pb2.ReplicaRow.FromString(encode_replica(row()))
     message.format = fmt
