@@ -6,7 +6,7 @@
       manifest.json        lists the files, with a checksum of each file and of the manifest, and the partitions that
                            could not be read. Written last: without a manifest, the backup was interrupted and cannot
                            be used
-      metadata             the log of the controller's group
+      metadata             the log of the controller's group, after a snapshot if the log was truncated
       partitions/<group>   state and log of one partition
       partitions/<group>.tail   the log entries between that state and the consistent cut (``cut``), if there are any
 
@@ -42,12 +42,13 @@ INCOMPLETE_FORMAT = 2
 COMPACTED_FORMAT = 3
 """Of one with compacted partitions."""
 CUT_FORMAT = 4
-"""The format of a manifest with a consistent cut. Releases that would ignore the tails refuse it."""
+"""The format of a manifest with a consistent cut or a metadata snapshot. Releases that know neither refuse it."""
 _OPTIONAL = {
     "missing": INCOMPLETE_FORMAT,
     "has_bases": COMPACTED_FORMAT,
     "has_consistent_cut": CUT_FORMAT,
     "tails": CUT_FORMAT,
+    "has_metadata_snapshot": CUT_FORMAT,
 }
 """The fields of a manifest that are left out while they are empty, and the format that each one needs otherwise."""
 MANIFEST = "manifest.json"
@@ -117,6 +118,8 @@ class Manifest:
     """Whether the cluster uses transactions, and the logs end at a consistent cut."""
     tails: tuple[FileEntry, ...] = ()
     """The tail files, sorted by group. `last_index` is the cut; entries after it are ignored."""
+    has_metadata_snapshot: bool = False
+    """Whether the metadata file starts with a snapshot."""
 
     @property
     def size(self) -> int:
