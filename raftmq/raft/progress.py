@@ -3,7 +3,7 @@
                accepted reply                     next_index < log start
     PROBE --------------------------> REPLICATE    (both) ---------------> SNAPSHOT
       ^                                   |                                   |
-      |    rejected, silent, restarted    |                                   |
+      |        rejected, restarted        |                                   |
       +-----------------------------------+                                   |
       +-----------------------------------------------------------------------+
                             reply reaches the snapshot
@@ -12,7 +12,10 @@ PROBE       where the logs agree is not known: one message at a time, then wait 
             carries entries; when it stays unanswered the repetitions are empty, and come after two, four and eight
             times the wait, up to an election timeout, so that a dead member costs little.
 REPLICATE   optimistic: messages follow each other without waiting, as long as the window has room, in messages
-            and in bytes (dissertation, section 10.2.1).
+            and in bytes (dissertation, section 10.2.1). Silence does not show that they were lost: on a slow link
+            they are still in flight. So when the window stalls, the leader sends an empty append behind them. A member
+            that has them all accepts it, which also replaces lost replies. Any other member rejects it, and only then
+            are entries sent again.
 SNAPSHOT    nothing is appended until the member says that it holds the snapshot; the order is repeated.
 
 A message may be lost without a trace, so each state has a moment at which it tries again (``retry_at``).
@@ -77,13 +80,15 @@ class Progress:
     _ordered_at: Tick = Tick(0)
     """SNAPSHOT: when the order was sent last."""
     _unanswered: int = 0
-    """PROBE: so many probes in a row got no answer in time."""
+    """PROBE: so many probes in a row got no answer in time. REPLICATE: so many loss checks did."""
+    _is_loss_check_due: bool = False
+    """REPLICATE: the window has stalled, and one more append must follow it even if it is full."""
     _notified_at: Tick = Tick(0)
     _notify_due: Tick | None = None
     """REPLICATE: until then a new commit index waits for entries to travel with. None: it does not wait."""
     _entries_sent_at: Tick = Tick(0)
     _moved_at: Tick = Tick(0)
-    """REPLICATE: when the window was last empty, or last got shorter."""
+    """REPLICATE: when the window was last empty, last got shorter, or was last checked for a loss."""
 
     # -- questions -----------------------------------------------------------------------------------------------
 
@@ -93,6 +98,8 @@ class Progress:
             return False
         if self.state is ProgressState.PROBE:
             return self._waiting_since is None
+        if self._is_loss_check_due:
+            return True
         if self.next_index <= last:
             return not self.window_full
         return self._is_behind(commit) and (self._notify_due is None or now >= self._notify_due)
@@ -117,8 +124,13 @@ class Progress:
 
     @property
     def wants_entries(self) -> bool:
-        """False for the repetition of an unanswered probe."""
-        return not (self.state is ProgressState.PROBE and self._unanswered)
+        """False for the repetition of an unanswered probe, and for a loss check."""
+        return not (self._unanswered if self.state is ProgressState.PROBE else self._is_loss_check_due)
+
+    @property
+    def _loss_check_at(self) -> Tick:
+        """The first check is due after half an election timeout, and each further one after a whole timeout."""
+        return Tick(self._moved_at + (self._timeout if self._unanswered else self._timeout // 2))
 
     def retry_at(self, commit: LogIndex) -> Tick | None:
         """When ``retry`` has something to do. None: nothing waits for an answer."""
@@ -128,7 +140,7 @@ class Progress:
             if self._waiting_since is None:
                 return None
             return Tick(self._waiting_since + min(self._interval << min(self._unanswered, 16), self._timeout))
-        due = [Tick(self._moved_at + self._timeout // 2)] if self._window else []
+        due = [self._loss_check_at] if self._window else []
         if not self._window and self._notify_due is not None and self._is_behind(commit):
             due.append(self._notify_due)
         if self.commit_known < min(commit, self._commit_sent):
@@ -151,6 +163,7 @@ class Progress:
         """A message left whose last entry is `last` (``next_index - 1`` if it is empty), of `size` bytes."""
         assert last >= self.next_index - 1, "entries are sent in order"
         assert self.state is not ProgressState.SNAPSHOT, "nothing is appended under a snapshot"
+        self._is_loss_check_due = False
         notified = LogIndex(min(commit, last))
         if notified > self._commit_sent:
             self._commit_sent, self._notified_at, self._notify_due = notified, now, None
@@ -261,8 +274,9 @@ class Progress:
         if self.state is not ProgressState.REPLICATE:
             self._unanswered += 1
             self._waiting_since = None
-        elif self._window and now >= self._moved_at + self.stretched(self.config.election_timeout) // 2:
-            self.restart()
+        elif self._window and now >= self._loss_check_at:
+            self._is_loss_check_due, self._moved_at = True, now
+            self._unanswered += 1
         elif self.commit_known < self._commit_sent and now >= self._notified_at + self.stretched(
             self.config.heartbeat_interval
         ):
@@ -277,7 +291,7 @@ class Progress:
     def _free(self, now: Tick) -> None:
         while self._window and self._window[0][0] <= self.match_index:
             self._window_bytes -= self._window.popleft()[1]
-            self._moved_at = now
+            self._moved_at, self._unanswered, self._is_loss_check_due = now, 0, False
 
     def _enter(self, state: ProgressState) -> None:
         self.state = state
@@ -285,6 +299,7 @@ class Progress:
         self._window_bytes = 0
         self._waiting_since = None
         self._unanswered = 0
+        self._is_loss_check_due = False
         self.pending_snapshot = LogIndex(0)
         self._commit_sent = min(self._commit_sent, self.commit_known)
         self._notify_due = None

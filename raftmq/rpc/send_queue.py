@@ -22,7 +22,7 @@ MESSAGE_BYTES = 256 * 1024
 
 ROOM = {Channel.RAFT: 8, Channel.BULK: 16}
 """This part of a queue's bytes, an eighth or a sixteenth, may be taken when entries are sent. Little is enough to keep
-a link busy; if much waited, a slow link would carry it so late that it had been sent again."""
+a link busy; if much waited, on a slow link every group's next append would wait behind it."""
 
 
 @frozen

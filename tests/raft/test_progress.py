@@ -75,6 +75,40 @@ def test_a_rejection_goes_back_to_where_the_logs_may_agree_but_not_below_match()
     assert not progress.rejected(LogIndex(10), LogIndex(2)), "what is acknowledged cannot be refused"
 
 
+def stalled() -> Progress:
+    """Return a member whose window is full with entries 11 to 13, all sent at tick 0."""
+    progress = replicating()
+    progress.confirmed_commit(COMMIT)
+    for last in (11, 12, 13):
+        progress.sent(LogIndex(last), 1, COMMIT, Tick(0))
+    return progress
+
+
+def test_a_stalled_window_is_checked_with_an_empty_append_and_not_sent_again() -> None:
+    progress, checks = stalled(), []
+    for _ in range(3):
+        at = progress.retry_at(COMMIT)
+        assert at is not None
+        assert progress.retry(COMMIT, at)
+        assert progress.may_send(LAST, COMMIT, at)
+        assert (progress.next_index, progress.wants_entries) == (14, False)
+        progress.sent(LogIndex(13), 0, COMMIT, at)
+        assert not progress.may_send(LAST, COMMIT, at)
+        checks.append(at)
+    assert checks == [500, 1500, 2500]
+    progress.accepted(LogIndex(11), LogIndex(1), Tick(2600))
+    assert (progress.next_index, progress.wants_entries, progress.retry_at(COMMIT)) == (14, True, 3100)
+
+
+def test_entries_are_sent_again_when_the_loss_check_is_rejected() -> None:
+    progress = stalled()
+    progress.retry(COMMIT, Tick(500))
+    progress.sent(LogIndex(13), 0, COMMIT, Tick(500))
+    assert progress.rejected(LogIndex(13), LogIndex(11))
+    assert (progress.next_index, progress.wants_entries) == (12, True)
+    assert progress.may_send(LAST, COMMIT, Tick(500))
+
+
 def test_a_snapshot_holds_everything_back_until_it_is_there() -> None:
     progress = probing(5)
     progress.snapshot_ordered(LogIndex(12), Tick(0))

@@ -62,8 +62,9 @@ def test_10_2_1_a_lost_window_is_noticed_and_sent_again_from_what_was_acknowledg
     propose(solo)
     solo.tick(ELECTION // 2 - 1)
     assert solo.node.status().peers[replica(2)].state == "replicate"
-    sent = to_two(list(solo.tick(1)))
-    assert sent == [[2, 3]]
+    assert to_two(list(solo.tick(1))) == [[]], "they may still be in flight, so an empty append asks first"
+    term = solo.node.term
+    assert to_two(list(solo.step(rejection(2, 1, term, prev=3, hint=1, hint_term=term)))) == [[2, 3]]
     assert solo.node.status().peers[replica(2)].state == "probe"
 
 
