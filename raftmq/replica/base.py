@@ -431,11 +431,20 @@ def _in_base(store: Store, generation: Generation, wall_ms: int) -> Offset | Non
     return found
 
 
-def expired_before(store: Store, generation: Generation, until_ms: int, spare: int) -> Offset:
+def oldest_record(store: Store, generation: Generation, begin: Offset) -> Offset:
+    """Return the offset of the first record from `begin` on, or `begin` if there is none. Raises StorageError."""
+    first = next(store.held(generation, record_key(begin), KEY), None)
+    try:
+        return begin if first is None else key_offset(first[0])
+    except CorruptBase as error:
+        raise StorageError(f"generation {generation}: {error}") from error
+
+
+def expired_before(store: Store, generation: Generation, until_ms: int, spare: int, begin: Offset) -> Offset:
     """Where the log may begin so that no record of the base is left that was appended at `until_ms` or earlier, and
-    `spare` bytes more are free. 0: all of them may stay. Raises StorageError."""
+    `spare` bytes more are free. 0: all of them may stay. No record lies before `begin`. Raises StorageError."""
     start = Offset(0)
-    for count, (key, value) in enumerate(store.held(generation, RECORD, KEY)):
+    for count, (key, value) in enumerate(store.held(generation, record_key(begin), KEY)):
         try:
             is_old = decode_kept(value).wall_ms <= until_ms
         except CorruptBase as error:

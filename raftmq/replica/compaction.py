@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING
 
 from raftmq.errors import RaftmqError
 from raftmq.frozen import frozen
-from raftmq.ids import GroupId, LogIndex, Offset
+from raftmq.ids import Generation, GroupId, LogIndex, Offset
 from raftmq.pace import next_turn
 from raftmq.partition import commands
 from raftmq.partition.commands import FoldCommand, TrimCommand
@@ -36,7 +36,7 @@ from raftmq.partition.compaction import following, old_deletions
 from raftmq.partition.machine import PartitionMachine
 from raftmq.ports import Clock
 from raftmq.raft.errors import RaftRefusal
-from raftmq.replica.base import expired_before
+from raftmq.replica.base import expired_before, oldest_record
 from raftmq.replica.log import Extents, Proposal
 
 if TYPE_CHECKING:
@@ -186,12 +186,18 @@ class Expiry:
         self._replicas = replicas
         self._reader = reader
         self._clock = clock
+        self._oldest: dict[Generation, Offset] = {}
+        """The first record that each base had at the last check. Records are only added after it, so the next check
+        starts there and does not pass the rows of replaced records again."""
 
     async def run(self) -> None:
         """Until cancelled."""
         while True:
             await next_turn(self.INTERVAL_S)
             led = self._replicas.led.items()
+            self._oldest = {
+                one.generation: self._oldest[one.generation] for _, one in led if one.generation in self._oldest
+            }
             for group_id in sorted(group_id for group_id, group in led if group.folding.base is not None):
                 await self.expire(group_id)
 
@@ -206,9 +212,12 @@ class Expiry:
         if group.extents.restored_ms > until_ms:
             until_ms = 0  # the time between a backup and its restore does not count
         spare = base.size + group.extents.size - retention.size_bytes if retention.size_bytes else 0
-        work = partial(expired_before, generation=group.generation, until_ms=until_ms, spare=spare)
+        generation = group.generation
         try:
-            start = await self._reader.read(work, group.generation, "a base")
+            find = partial(oldest_record, generation=generation, begin=self._oldest.get(generation, base.log_start))
+            begin = self._oldest[generation] = await self._reader.read(find, generation, "a base")
+            work = partial(expired_before, generation=generation, until_ms=until_ms, spare=spare, begin=begin)
+            start = await self._reader.read(work, generation, "a base")
         except RaftmqError:
             return False  # whoever folds, or reads, meets it too
         if self._replicas.group(group_id) is not group or not group.can_serve():

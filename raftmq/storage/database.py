@@ -5,6 +5,7 @@ What the binding does that this module keeps from its callers:
 - A bound given to ``ReadOptions`` is not copied: options and bytes must live as long as the iterator. Its "lower
   bound" sets the upper one. So: ``Cursor`` keeps both, knows only upper bounds, and checks every key.
 - A scan that meets a corrupt block just ends; only ``status()`` tells. ``Cursor`` asks at every end.
+- A step of a scan holds the GIL while it passes deleted rows. ``Cursor`` can limit their number (bounded_scan.py).
 - An inverted ``delete_range`` poisons the database for good. ``Batch`` asserts the order.
 - ``write`` waits in a write stall with the GIL held. It is set not to; "Write stall" then means that nothing
   was applied, and becomes StorageStalled. So does a write for which there is no room: it is not even tried.
@@ -94,11 +95,23 @@ class Batch:
         self.raw.delete_range(begin, end, self._handles[family])
 
 
+class TooManySkips(StorageError):
+    """A cursor has met more deleted rows in one step than its limit allows, and cannot continue."""
+
+
 class Cursor:
-    """Rows of one range, in key order (or backwards), as they were when it was made."""
+    """Rows of one range, in key order (or backwards), as they were when it was made. `skips_max` limits the deleted
+    rows that one step may pass; 0 means no limit."""
 
     def __init__(
-        self, gate: threading.Lock, table: Rdict, begin: bytes, end: bytes, *, backwards: bool = False
+        self,
+        gate: threading.Lock,
+        table: Rdict,
+        begin: bytes,
+        end: bytes,
+        *,
+        backwards: bool = False,
+        skips_max: int = 0,
     ) -> None:
         assert begin <= end, f"inverted range: {begin.hex()} .. {end.hex()}"
         self._gate = gate
@@ -107,6 +120,7 @@ class Cursor:
         self._backwards = backwards
         self._options = ReadOptions()
         self._options.set_iterate_upper_bound(end)
+        self._options.set_max_skippable_internal_keys(skips_max)
         self._iterator: RdictIter | None = table.iter(self._options)
         self._target: bytes | None = begin
         """Where the next step starts; None: one row further. Moved to late, because moving reads the value."""
@@ -121,6 +135,8 @@ class Cursor:
             except StorageError:
                 raise
             except Exception as error:
+                if "Too many internal keys skipped" in str(error):
+                    raise TooManySkips(str(error)) from error
                 raise storage_error("a scan failed", error) from error
 
     def seek(self, key: bytes) -> None:
@@ -338,10 +354,10 @@ class Database:
                     raise storage_error(f"a read of {family} failed", error) from error
         return values
 
-    def cursor(self, family: Family, begin: bytes, end: bytes) -> Cursor:
+    def cursor(self, family: Family, begin: bytes, end: bytes, *, skips_max: int = 0) -> Cursor:
         """Rows of one range as they are now, for as long as needed: to be handed back to ``release``."""
         with self._gate:
-            return self._cursor(family, begin, end)
+            return self._cursor(family, begin, end, skips_max=skips_max)
 
     @contextmanager
     def scan(self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False) -> Iterator[Cursor]:
@@ -383,9 +399,11 @@ class Database:
                 cursor.drop()
                 self._cursors.discard(cursor)
 
-    def _cursor(self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False) -> Cursor:
+    def _cursor(
+        self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False, skips_max: int = 0
+    ) -> Cursor:
         self.check()
-        cursor = Cursor(self._gate, self._tables[family], begin, end, backwards=backwards)
+        cursor = Cursor(self._gate, self._tables[family], begin, end, backwards=backwards, skips_max=skips_max)
         self._cursors.add(cursor)
         return cursor
 

@@ -8,6 +8,7 @@ from typing import TypeVar
 from raftmq.ids import Generation, LogIndex, Offset
 from raftmq.ports import BatchRow, StateKind, StorageError
 from raftmq.records.entry import LogEntry, crc32c
+from raftmq.storage.bounded_scan import bounded_scan
 from raftmq.storage.checks import checked, decode_entry, is_data_row
 from raftmq.storage.database import Cursor, Database
 from raftmq.storage.keys import (
@@ -29,7 +30,7 @@ T = TypeVar("T")
 
 class StoredLogs:
     """The part of ``ports.Store`` that reads logs and derived state. From any thread; an iterator yields what there was
-    when it was asked for, not at its first step."""
+    when it was asked for, not at its first step. ``ports.Store.held`` names the one exception."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -45,8 +46,8 @@ class StoredLogs:
         return self._released(rows, ((state_suffix(key, generation, kind), value) for key, value in rows))
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        rows = self._database.cursor(Family.HELD, held_key(generation, begin), held_key(generation, end))
-        return self._released(rows, ((held_suffix(key), value) for key, value in rows))
+        rows = bounded_scan(self._database, Family.HELD, held_key(generation, begin), held_key(generation, end))
+        return ((held_suffix(key), value) for key, value in rows)
 
     def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
         return self._database.get_all(Family.HELD, [held_key(generation, key) for key in keys])
