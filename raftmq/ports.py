@@ -249,7 +249,7 @@ class Store(Protocol):
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the rows that ``PutHeld`` has written whose keys lie in [`begin`, `end`), sorted by key, as they are
-        when this is called."""
+        when this is called. Rows behind a long run of deleted rows may be read at a later moment."""
 
     def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
         """The value of each of these rows; None where there is none."""
@@ -448,8 +448,9 @@ class Receiver(Protocol):
         """A stream *to* `node` was (re)established: frames sent before may be lost."""
 
     def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
-        """The process of `node` has certainly ended: a live stream ended, and a new connection was refused or was
-        closed before the handshake. Called at most once per (node, boot)."""
+        """The process of `node` has ended: a live stream ended, and a new connection was refused or was closed before
+        the handshake. Called at most once per accepted stream. A proxy or firewall can cause a false report, which may
+        cost an election but never safety; the same boot can then be reported again."""
 
 
 class Transport(Protocol):

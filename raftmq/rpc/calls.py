@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from typing import TypeVar
 
+from aiohappyeyeballs import start_connection
 from google.protobuf.message import DecodeError
 
 from raftmq import status
@@ -14,8 +15,9 @@ from raftmq.errors import RaftmqError, Unavailable
 from raftmq.ids import NodeId
 from raftmq.internal.v1 import peer_pb2
 from raftmq.ports import SnapshotPart
+from raftmq.rpc.resolver import resolve
 from raftmq.rpc.snapshot_codec import decode_part
-from raftmq.rpc.wire.asking import Asking, Dialled, ask, dial, dialled, hang_up
+from raftmq.rpc.wire.asking import Asking, CallRefused, Dialled, ask, dial, dialled, hang_up
 from raftmq.rpc.wire.connection import Pings
 from raftmq.tls.node import PLAIN_TEXT, Security
 
@@ -31,6 +33,8 @@ CONNECT_TIMEOUT_S = 1.5
 REDIAL_S = 0.1
 """After a dial that failed, calls make the next one no sooner, and wait for it no longer: while a node is away, they
 are to go elsewhere at once."""
+FORWARD_CONNECTIONS_MAX = 8
+"""Connections that take forwarded calls to one peer. A listener accepts 16 connections per node in all."""
 PART_TIMEOUT_S = 15.0
 """A source that is silent for so long is given up; the fetch goes on at the next order."""
 
@@ -38,14 +42,18 @@ _Message = TypeVar("_Message")
 
 
 class ForwardChannel:
-    """The third connection to a peer, made for the first call and kept open: forwarded calls neither wait behind
-    appends nor delay them."""
+    """The connections for forwarded calls to one peer, so that these neither wait behind appends nor delay them.
+
+    The first call opens a connection, which stays open. A node allows far more concurrent streams on it than are ever
+    needed, but an HTTP/2 proxy allows about 100, which long polls can use up. Further connections are opened then.
+    """
 
     def __init__(self, address: str, node: NodeId, security: Security = PLAIN_TEXT) -> None:
         self._address = address
         self._node = node
         self._security = security
-        self._connection: Dialled | None = None
+        self._connections: list[Dialled] = []
+        """Oldest first. Retired connections stay here until their last call has ended."""
         self._dialling: asyncio.Task[None] | None = None
         self._dialled_at = 0.0
         self._failure = ""
@@ -55,16 +63,16 @@ class ForwardChannel:
     async def forward(self, request: peer_pb2.ForwardRequest, timeout_s: float) -> peer_pb2.ForwardResponse:
         """Send `request` and wait for its answer, at most `timeout_s` in all.
 
-        Raises Unavailable (NOT_APPLIED) where no connection was had, so that the request never left. Once it has
-        left, raises what the other node has raised, and else an error whose outcome is UNKNOWN.
+        Raises Unavailable (NOT_APPLIED) if the request never left, or if the other side refused it unprocessed twice.
+        Otherwise raises what the other node has raised, or an error whose outcome is UNKNOWN.
         """
         deadline = asyncio.get_running_loop().time() + timeout_s
-        connection = self._connection
+        message = request.SerializeToString()
         try:
-            if connection is None or not connection.takes_calls:
-                connection = await self._connect(deadline)
-            async with asyncio.timeout_at(deadline):
-                answer = await ask(connection, FORWARD, request.SerializeToString())
+            try:
+                answer = await self._call(message, deadline)
+            except CallRefused:  # Proxies send GOAWAY routinely, to recycle a connection.
+                answer = await self._call(message, deadline)
         except ConnectionError as error:
             raise Unavailable(f"no connection to {self._address}: {error}") from None
         except TimeoutError:
@@ -76,32 +84,56 @@ class ForwardChannel:
         """Forget that it was away."""
         self._failure = ""
 
+    def abort(self, reason: str) -> None:
+        """Close all connections. The calls in flight fail with an UNKNOWN outcome, and the next call dials again."""
+        for connection in self._connections:
+            connection.close(reason)
+
     async def close(self) -> None:
         self._is_closed = True
         if self._dialling is not None:
             self._dialling.cancel()
             await asyncio.wait((self._dialling,))
-        if self._connection is not None:
-            await hang_up(self._connection)
+        await asyncio.gather(*map(hang_up, self._connections))
 
-    async def _connect(self, deadline: float) -> Dialled:
-        """All calls that lack a connection share one dial. Raises ConnectionError."""
+    async def _call(self, message: bytes, deadline: float) -> bytes:
+        while (connection := self._free_connection()) is None:
+            await self._connect(deadline)
+        async with asyncio.timeout_at(deadline):
+            return await ask(connection, FORWARD, message)
+
+    def _free_connection(self) -> Dialled | None:
+        """Return the oldest connection with a free stream. Once that is half empty, retire the newer ones."""
+        for position, connection in enumerate(self._connections, 1):
+            if connection.has_free_stream:
+                if len(connection.calls) < connection.calls_max // 2:
+                    for spare in self._connections[position:]:
+                        spare.retire()
+                return connection
+        return None
+
+    async def _connect(self, deadline: float) -> None:
+        """Wait for one more connection. All calls that lack one share one dial. Raises ConnectionError."""
+        self._connections[:] = [connection for connection in self._connections if not connection.reason]
+        if sum(connection.takes_calls for connection in self._connections) >= FORWARD_CONNECTIONS_MAX:
+            limit = self._connections[-1].calls_max
+            raise ConnectionError(f"all {FORWARD_CONNECTIONS_MAX} connections are at their limit of {limit} streams")
         now = asyncio.get_running_loop().time()
+        if self._is_closed or now >= deadline:
+            raise ConnectionError(self._failure or "it does not answer")
         is_due = not self._failure or now >= self._dialled_at + REDIAL_S
-        if is_due and not self._is_closed and (self._dialling is None or self._dialling.done()):
+        if self._dialling is None or (is_due and self._dialling.done()):
             self._dialled_at = now
             self._dialling = asyncio.create_task(self._dial(), name=f"calls to node {self._node}")
-        if self._dialling is not None:
-            until = min(deadline, self._dialled_at + REDIAL_S) if self._failure else deadline
-            await asyncio.wait((self._dialling,), timeout=max(0.0, until - now))
-        if self._connection is None or not self._connection.takes_calls:
+        until = min(deadline, self._dialled_at + REDIAL_S) if self._failure else deadline
+        done, _ = await asyncio.wait((self._dialling,), timeout=max(0.0, until - now))
+        if self._failure or not done:
             raise ConnectionError(self._failure or "it does not answer")
-        return self._connection
 
     async def _dial(self) -> None:
         try:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                self._connection = await dial(self._address, self._node, self._security, PINGS)
+                self._connections.append(await dial(self._address, self._node, self._security, PINGS))
             self._failure = ""
         except OSError as error:
             self._failure = why_not(error, CONNECT_TIMEOUT_S)
@@ -145,11 +177,7 @@ async def fetch_snapshot(
         call = Asking(connection, FETCH_SNAPSHOT)
         call.send(request.SerializeToString())
         call.end()
-        while True:
-            async with asyncio.timeout(PART_TIMEOUT_S):
-                part = await call.answer()
-            if part is None:
-                return
+        while (part := await _next_part(call)) is not None:
             yield decode_part(_parsed(peer_pb2.SnapshotPart.FromString, part))
     except (OSError, RaftmqError) as error:
         reason = why_not(error, CONNECT_TIMEOUT_S if connection is None else PART_TIMEOUT_S)
@@ -159,12 +187,24 @@ async def fetch_snapshot(
             await hang_up(connection)
 
 
+async def _next_part(call: Asking) -> bytes | None:
+    """Wait for the next message for as long as bytes keep arriving, however slow the link is. Raises TimeoutError."""
+    while True:
+        received = call.received_bytes
+        try:
+            async with asyncio.timeout(PART_TIMEOUT_S):
+                return await call.answer()
+        except TimeoutError:
+            if call.received_bytes == received:
+                raise
+
+
 async def accepts_connections(host: str, port: int) -> bool:
     """Whether anything accepts connections at an address within a second. The kernel does, for a process that hangs."""
     try:
         async with asyncio.timeout(1):
-            _, writer = await asyncio.open_connection(host, port)
+            connected = await start_connection(await resolve(host, port))
     except OSError:  # TimeoutError is one
         return False
-    writer.close()
+    connected.close()
     return True

@@ -1,4 +1,4 @@
-"""``Transport`` over gRPC: for every peer two streams that this node opens, and a connection for unary calls.
+"""``Transport`` over gRPC: for every peer two streams that this node opens, and connections for unary calls.
 
 this node --- Send (RAFT) ----->  peer     heartbeats, votes, answers, appends at the tail
           --- Send (BULK) ----->           catching up
@@ -56,7 +56,6 @@ class GrpcTransport:
         self._rng = rng
         self._limits = limits or OutboxLimits()
         self._peers: dict[NodeId, _Peer] = {}
-        self._lost: dict[NodeId, BootCount] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._dropped_unknown = 0
 
@@ -155,9 +154,12 @@ class GrpcTransport:
         self._receiver.on_peer_up(node, channel)
 
     def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
-        if self._lost.get(node) != boot:
-            self._lost[node] = boot
-            self._receiver.on_peer_lost(node, boot)
+        self._receiver.on_peer_lost(node, boot)
+
+    def on_peer_silent(self, node: NodeId) -> None:
+        """The node behind a proxy has stopped answering. End its calls too, because the proxy answers their pings."""
+        if (peer := self._peers.get(node)) is not None:
+            peer.forward.abort(f"node {node} does not answer behind its proxy")
 
     def _make_peer(self, node: NodeId, address: tuple[str, int]) -> _Peer:
         host, port = address

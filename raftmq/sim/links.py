@@ -113,7 +113,6 @@ class Links:
         self._rng = rng
         self.identify = source.identify
         self._dialers: dict[NodeId, dict[Channel, Dialer]] = {}
-        self._lost: dict[NodeId, BootCount] = {}
 
     def send(self, node: NodeId, channel: Channel, frame: Frame) -> None:
         """See ``ports.Transport.send``."""
@@ -173,10 +172,8 @@ class Links:
         return Transfer(self.network, self._source, node, group, from_index).parts()
 
     def lost(self, node: NodeId, boot: BootCount) -> None:
-        """The process is gone for good: reported once."""
-        if self._lost.get(node) != boot:
-            self._lost[node] = boot
-            self._source.core.on_peer_lost(node, boot)
+        """See ``ports.Receiver.on_peer_lost``."""
+        self._source.core.on_peer_lost(node, boot)
 
 
 STREAM_TIMEOUT_S = 6.0

@@ -1,5 +1,5 @@
-"""A name that leads to another address, as that of a pod that came back: how soon a client looks again. Nodes look
-for each dial."""
+"""A name that leads to another address, as that of a pod that came back: how soon a client looks again. For nodes,
+see ``test_resolver.py``."""
 
 from __future__ import annotations
 

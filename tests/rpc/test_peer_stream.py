@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from typing import Any
 
 import pytest
 import pytest_asyncio
@@ -16,7 +17,6 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.ports import Channel
 from raftmq.rpc import peer_stream
 from raftmq.rpc.peer_stream import LinkStats
-from raftmq.rpc.probe import ProbeResult, probe
 from raftmq.rpc.send_queue import OutboxLimits, SendQueue
 from raftmq.rpc.wire import serving
 from raftmq.rpc.wire.connection import Pings
@@ -58,6 +58,14 @@ async def linked(limits: OutboxLimits | None = None) -> AsyncIterator[Link]:
     await one.stop()
     await two.stop()
     await relay.close()
+
+
+async def logged(logs: Sequence[Mapping[str, Any]], **fields: object) -> Mapping[str, Any]:
+    """Wait for the first log line that has these fields."""
+    async with asyncio.timeout(PATIENCE_S):
+        while not (found := [log for log in logs if fields.items() <= log.items()]):  # noqa: ASYNC110  nobody would tell
+            await asyncio.sleep(0.01)
+    return found[0]
 
 
 @pytest.fixture
@@ -112,34 +120,41 @@ async def test_a_killed_process_is_lost_once_and_named_by_its_boot(link: Link) -
 
 
 @pytest.mark.usefixtures("patient_probe")
-async def test_a_refused_redial_is_proof_and_told_once_for_each_boot(
-    link: Link, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    verdicts: asyncio.Queue[ProbeResult] = asyncio.Queue()
+async def test_a_proxy_that_restarts_is_not_a_lost_node(link: Link) -> None:
+    await link.relay.refuse()
+    with capture_logs() as logs:
+        await logged(logs, event="peer stream refused", channel="RAFT")  # The probe comes before this redial.
+    await link.relay.start()
+    await link.up(times=2)
+    assert link.one.recorder.losses == []
 
-    async def observed(host: str, port: int, timeout_s: float) -> ProbeResult:
-        verdict = await probe(host, port, timeout_s)
-        verdicts.put_nowait(verdict)
-        return verdict
 
-    monkeypatch.setattr(peer_stream, "probe", observed)
-    for times in (2, 3):
-        await link.relay.refuse()
-        assert await asyncio.wait_for(verdicts.get(), PATIENCE_S) is ProbeResult.GONE
-        await link.relay.start()
-        await link.up(times)
-    assert link.one.recorder.losses == [(TWO, 1)]
+@pytest.mark.usefixtures("patient_probe")
+async def test_a_refused_connection_without_a_proxy_is_a_lost_node(pair: tuple[Node, Node]) -> None:
+    one, two = pair
+    await one.recorder.until(lambda: len(one.recorder.ups) == len(Channel))
+    await two.stop()
+    await one.recorder.until(lambda: one.recorder.losses == [(TWO, 1)])
+
+
+@pytest.mark.usefixtures("patient_probe")
+async def test_a_node_that_was_wrongly_reported_lost_is_reported_again_when_it_dies(link: Link) -> None:
+    await link.two.server.close()
+    await link.one.recorder.until(lambda: link.one.recorder.losses == [(TWO, 1)])
+    link.two.boot = 0  # It comes back with the same boot count, as if the proxy had only lost its upstream.
+    await link.two.start()
+    await link.up(times=2)
+    await link.two.stop()
+    await link.one.recorder.until(lambda: link.one.recorder.losses == [(TWO, 1), (TWO, 1)])
 
 
 async def test_a_refusal_is_told_in_the_words_of_the_node_that_refuses(link: Link) -> None:
     """And not as a call that this side has cancelled."""
     with capture_logs() as logs:
         link.one.transport.set_peers({NodeId(3): ("127.0.0.1", link.relay.port)})  # it is node 2 that answers there
-        async with asyncio.timeout(PATIENCE_S):
-            while not (said := [log for log in logs if log.get("node") == 3]):  # noqa: ASYNC110  nobody would tell
-                await asyncio.sleep(0.01)
-    assert said[0]["event"] == "peer stream refused"
-    assert "FAILED_PRECONDITION" in said[0]["reason"]
+        said = await logged(logs, node=3)
+    assert said["event"] == "peer stream refused"
+    assert "FAILED_PRECONDITION" in said["reason"]
 
 
 async def test_a_redial_that_succeeds_is_no_loss(link: Link) -> None:

@@ -14,11 +14,11 @@ from h2.connection import H2Connection
 from h2.settings import SettingCodes
 from hyperframe import frame as frames
 
-from raftmq.errors import Outcome, Unavailable
+from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.rpc.interceptor import CallCounts
 from raftmq.rpc.wire import connection as http2
 from raftmq.rpc.wire import headers
-from raftmq.rpc.wire.asking import Asking, Dialled
+from raftmq.rpc.wire.asking import Asking, CallRefused, Dialled
 from raftmq.rpc.wire.connection import CALL_WINDOW, NUMBER_MAX, PREFACE, Pings
 from raftmq.rpc.wire.serving import Accepted, Answering
 
@@ -78,6 +78,10 @@ def framed(message: bytes) -> bytes:
 
 def opening(number: int, flags=("END_HEADERS",)) -> bytes:
     return frames.HeadersFrame(number, headers.pack(REQUEST), flags=flags).serialize()
+
+
+def response(number: int, status: str, *flags: str) -> bytes:
+    return frames.HeadersFrame(number, headers.pack([(":status", status)]), flags=["END_HEADERS", *flags]).serialize()
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -233,15 +237,85 @@ async def test_after_a_go_away_calls_that_were_taken_end_well_and_no_new_one_beg
     wire = dialled()
     taken, late = Asking(wire.connection, "/a/B"), Asking(wire.connection, "/a/B")
     wire.connection.data_received(frames.GoAwayFrame(0, taken.number).serialize())
-    with pytest.raises(Unavailable) as raised:
+    with pytest.raises(CallRefused):
         await late.answer()
-    assert raised.value.outcome is Outcome.UNKNOWN
     with pytest.raises(ConnectionError):
         Asking(wire.connection, "/a/B")
     assert not wire.connection.reason
     wire.connection.data_received(frames.HeadersFrame(1, headers.OK, flags=["END_HEADERS", "END_STREAM"]).serialize())
     assert await taken.answer() is None
     assert wire.connection.reason
+
+
+@pytest.mark.parametrize("code", [http2.CANCEL, http2.REFUSED_STREAM])
+async def test_the_outcome_of_a_reset_call_is_unknown(code):
+    """This includes REFUSED_STREAM, which haproxy also sends for calls that have reached the node."""
+    wire = dialled()
+    call = Asking(wire.connection, "/a/B")
+    wire.connection.data_received(frames.RstStreamFrame(call.number, code).serialize())
+    with pytest.raises(Unavailable) as raised:
+        await call.answer()
+    assert raised.value.outcome is Outcome.UNKNOWN
+
+
+@pytest.mark.parametrize("body", [b"", b"<html>An error page</html>"])
+@pytest.mark.parametrize(
+    ("http", "code"),
+    [("503", "UNAVAILABLE"), ("403", "PERMISSION_DENIED"), ("404", "UNIMPLEMENTED"), ("413", "UNKNOWN")],
+)
+async def test_the_http_status_of_a_proxy_is_mapped_and_shown(http, code, body):
+    wire = dialled()
+    call = Asking(wire.connection, "/a/B")
+    page = frames.DataFrame(1, body, flags=["END_STREAM"]).serialize()
+    wire.connection.data_received(response(1, http) + page if body else response(1, http, "END_STREAM"))
+    with pytest.raises(RaftmqError, match=f"HTTP status {http}") as raised:
+        await call.answer()
+    assert (raised.value.metadata["grpc_code"], raised.value.outcome) == (code, Outcome.UNKNOWN)
+    assert wire.connection.takes_calls
+
+
+async def test_the_first_header_block_after_a_smaller_table_size_updates_the_size():
+    """The decoder raises if its table is larger than it allows after a block."""
+    wire, decoder = dialled(), hpack.Decoder()
+    decoder.max_allowed_table_size = 100
+    wire.connection.data_received(frames.SettingsFrame(0, {SettingCodes.HEADER_TABLE_SIZE: 100}).serialize())
+    blocks = []
+    for _ in range(2):
+        wire.take()
+        Asking(wire.connection, "/a/B")
+        blocks.append(wire.take()[http2.HEAD.size :])
+        assert (":path", "/a/B") in decoder.decode(blocks[-1])
+    assert blocks[0] == b"\x20" + blocks[1]
+
+
+async def test_a_large_frame_earns_credit_before_it_is_complete():
+    """On a slow link the credit is the only sign of life, because the sender's ping waits behind the frame."""
+    wire, message = echoing(), random.Random(1).randbytes(900_000)
+    wire.connection.data_received(GREETING + opening(1))
+    wire.take()
+    frame = frames.DataFrame(1, framed(message)).serialize()
+    for at in range(0, 800_000, 100_000):
+        wire.connection.data_received(frame[at : at + 100_000])
+        assert wire.take() == http2.window_update(1, 100_000 if at else 100_000 - http2.HEAD.size)
+    wire.connection.data_received(frame[800_000:])
+    assert message[:1_000] in wire.take()
+
+
+async def test_the_window_of_the_connection_is_replenished(monkeypatch):
+    """With the real window a link would stall after 2 GiB, so this test uses a small one."""
+    window = 2**20 - 1
+    monkeypatch.setattr(http2, "NUMBER_MAX", window)
+    monkeypatch.setattr(http2, "CALL_WINDOW", window)
+    server = Wire(Accepted("test", lambda *call: Answering(*call, CallCounts())))
+    client, message = Wire(Dialled("x", Pings(60, 2))), bytes(100_000)
+    call = Asking(client.connection, "/a/B")
+    for _ in range(3 * window // len(message)):
+        call.send(message)
+        while client.written or server.written:
+            server.connection.data_received(client.take())
+            client.connection.data_received(server.take())
+        assert call.has_room, "the sender has run out of credit"
+    assert server.connection.calls[call.number].received_bytes > 2 * window
 
 
 async def test_a_connection_takes_no_call_after_its_last_number():
@@ -263,6 +337,19 @@ async def test_any_byte_is_a_sign_of_life_and_silence_is_counted_in_turns():
         assert not wire.connection.reason
         wire.connection._take_turn()
     assert "a ping was not answered" in wire.connection.reason
+
+
+async def test_with_keepalives_only_their_acknowledgements_are_a_sign_of_life():
+    wire, sent = dialled(), []
+    wire.connection._take_turn()  # This PING is still in flight when keepalives take over.
+    wire.connection.use_keepalive(lambda: sent.append("keepalive"))
+    wire.connection._take_turn()
+    wire.connection.keepalive_acked()
+    for _ in range(3):
+        assert not wire.connection.reason
+        wire.connection.data_received(frames.PingFrame(0, flags=["ACK"]).serialize())
+        wire.connection._take_turn()
+    assert (len(sent), wire.connection.has_timed_out) == (2, True)
 
 
 def test_blocks_that_are_remembered_read_as_they_would_have():

@@ -34,7 +34,7 @@ class PeerStub:
         Args:
             channel: A grpc.Channel.
         """
-        self.Send = channel.stream_unary(
+        self.Send = channel.stream_stream(
                 '/raftmq.internal.v1.Peer/Send',
                 request_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.Frame.SerializeToString,
                 response_deserializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.SendResponse.FromString,
@@ -61,6 +61,8 @@ class PeerServicer:
 
     def Send(self, request_iterator, context):
         """One-way: node i sends on streams that i opened; j answers on its own. One stream a channel.
+        With the metadata "raftmq-keepalive", an empty Frame is a keepalive, and responses acknowledge that data arrives.
+        Without it there is one response, at the end.
         buf:lint:ignore RPC_REQUEST_STANDARD_NAME
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -93,7 +95,7 @@ class PeerServicer:
 
 def add_PeerServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Send': grpc.stream_unary_rpc_method_handler(
+            'Send': grpc.stream_stream_rpc_method_handler(
                     servicer.Send,
                     request_deserializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.Frame.FromString,
                     response_serializer=raftmq_dot_internal_dot_v1_dot_peer__pb2.SendResponse.SerializeToString,
@@ -135,7 +137,7 @@ class Peer:
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.stream_unary(
+        return grpc.experimental.stream_stream(
             request_iterator,
             target,
             '/raftmq.internal.v1.Peer/Send',

@@ -31,8 +31,10 @@ class PeerStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> PeerAsyncStub: ...
-    Send: _grpc.StreamUnaryMultiCallable[_peer_pb2.Frame, _peer_pb2.SendResponse]
+    Send: _grpc.StreamStreamMultiCallable[_peer_pb2.Frame, _peer_pb2.SendResponse]
     """One-way: node i sends on streams that i opened; j answers on its own. One stream a channel.
+    With the metadata "raftmq-keepalive", an empty Frame is a keepalive, and responses acknowledge that data arrives.
+    Without it there is one response, at the end.
     buf:lint:ignore RPC_REQUEST_STANDARD_NAME
     """
     Forward: _grpc.UnaryUnaryMultiCallable[_peer_pb2.ForwardRequest, _peer_pb2.ForwardResponse]
@@ -48,8 +50,10 @@ class PeerStub:
 @_typing.type_check_only
 class PeerAsyncStub(PeerStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
-    Send: _aio.StreamUnaryMultiCallable[_peer_pb2.Frame, _peer_pb2.SendResponse]  # type: ignore[assignment]
+    Send: _aio.StreamStreamMultiCallable[_peer_pb2.Frame, _peer_pb2.SendResponse]  # type: ignore[assignment]
     """One-way: node i sends on streams that i opened; j answers on its own. One stream a channel.
+    With the metadata "raftmq-keepalive", an empty Frame is a keepalive, and responses acknowledge that data arrives.
+    Without it there is one response, at the end.
     buf:lint:ignore RPC_REQUEST_STANDARD_NAME
     """
     Forward: _aio.UnaryUnaryMultiCallable[_peer_pb2.ForwardRequest, _peer_pb2.ForwardResponse]  # type: ignore[assignment]
@@ -68,8 +72,10 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         self,
         request_iterator: _MaybeAsyncIterator[_peer_pb2.Frame],
         context: _ServicerContext,
-    ) -> _typing.Union[_peer_pb2.SendResponse, _abc.Awaitable[_peer_pb2.SendResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_peer_pb2.SendResponse], _abc.AsyncIterator[_peer_pb2.SendResponse]]:
         """One-way: node i sends on streams that i opened; j answers on its own. One stream a channel.
+        With the metadata "raftmq-keepalive", an empty Frame is a keepalive, and responses acknowledge that data arrives.
+        Without it there is one response, at the end.
         buf:lint:ignore RPC_REQUEST_STANDARD_NAME
         """
 

@@ -13,10 +13,11 @@ from aiohappyeyeballs import start_connection
 from raftmq import status
 from raftmq.errors import RaftmqError
 from raftmq.ids import NodeId
+from raftmq.rpc.resolver import resolve
 from raftmq.rpc.wire import headers
 from raftmq.rpc.wire.call import Call
 from raftmq.rpc.wire.connection import NUMBER_MAX, Connection, Pings
-from raftmq.rpc.wire.headers import Headers
+from raftmq.rpc.wire.headers import Headers, is_http_error
 from raftmq.status import WireStatus
 from raftmq.tls.node import Security
 
@@ -24,16 +25,27 @@ HEAD_START_S = 0.25
 """Of each address of a name, before the next one is tried beside it."""
 
 
+class CallRefused(ConnectionError):
+    """The other side has ended a call without processing it, so the call is safe to repeat."""
+
+
 class Dialled(Connection):
     def __init__(self, address: str, pings: Pings) -> None:
         super().__init__(pings, dials=True)
         self.ready: asyncio.Future[None] = self.loop.create_future()
+        self.source_port = 0
+        """The local port of the socket."""
         self._address = address
         self._requests: dict[str, bytes] = {}
 
     @property
     def takes_calls(self) -> bool:
         return not (self.reason or self.is_retired)
+
+    @property
+    def has_free_stream(self) -> bool:
+        """A call can begin now without exceeding the other side's limit of concurrent streams."""
+        return self.takes_calls and len(self.calls) < self.calls_max
 
     def on_ready(self) -> None:
         self.ready.set_result(None)
@@ -49,16 +61,17 @@ async def dial(address: str, node: NodeId | None, security: Security, pings: Pin
     """A connection to ``host:port`` on which the other side has answered, and is `node` if it has a certificate; None:
     any node of this cluster. Raises OSError. The caller bounds the time, and closes it."""
     loop = asyncio.get_running_loop()
-    security = await security.toward(address)
     host, _, port = address.rpartition(":")
-    try:
-        found = await loop.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
-    except UnicodeError:
-        raise socket.gaierror(f"{host} is no name of a host") from None
-    connected = await start_connection(found, happy_eyeballs_delay=HEAD_START_S)
+    connected = await start_connection(await resolve(host.strip("[]"), int(port)), happy_eyeballs_delay=HEAD_START_S)
     connection = Dialled(address, pings)
     try:
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.source_port = connected.getsockname()[1]
+        security = await security.toward(f"[{connected.getpeername()[0]}]:{port}")  # By address: no second lookup.
+    except BaseException:
+        connected.close()
+        raise
+    try:
         await loop.create_connection(lambda: connection, sock=connected, **security.dialling(node))
         if problem := security.answerer_problem(connection.names, node):
             raise ConnectionError(problem)
@@ -87,10 +100,11 @@ async def hang_up(connection: Connection) -> None:
 
 
 class Asking(Call):
-    """A call that this side begins. Raises ConnectionError, and has sent nothing, if the connection takes none."""
+    """A call that this side begins, with `metadata` as further packed headers. Raises ConnectionError, and has sent
+    nothing, if the connection takes none."""
 
-    def __init__(self, connection: Dialled, method: str) -> None:
-        if not connection.takes_calls or len(connection.calls) >= connection.calls_max:
+    def __init__(self, connection: Dialled, method: str, metadata: bytes = b"") -> None:
+        if not connection.has_free_stream:
             raise ConnectionError(connection.reason or "the connection takes no more calls")
         connection.newest_call += 2 if connection.newest_call else 1
         super().__init__(connection, connection.newest_call)
@@ -102,7 +116,7 @@ class Asking(Call):
         """How it has ended."""
         self._answers: deque[bytes] = deque()
         self._news: asyncio.Future[None] | None = None
-        self.send_headers(connection.request(method))
+        self.send_headers(connection.request(method) + metadata)
 
     async def news(self) -> None:
         """Wait until headers, a message or the end have come."""
@@ -111,19 +125,23 @@ class Asking(Call):
 
     async def answer(self) -> bytes | None:
         """The next message; None after the last one. Raises the RaftmqError of another status than OK, whose outcome is
-        UNKNOWN unless the other node has told it."""
+        UNKNOWN unless the other node has told it, and CallRefused if the call was not processed."""
         while not self._answers and self.status is None:
             self.hold(is_held=False)
             await self.news()
         if self._answers:
             return self._answers.popleft()
         assert self.status is not None
+        if self.is_refused:
+            raise CallRefused(self.status.message)
         if self.status.code != "OK":
             raise status.decode(self.status.code, self.status.message, self.status.trailers)
         return None
 
     def on_headers(self, headers: Headers) -> None:
         self.headers = headers
+        if is_http_error(headers):  # The body is an error page, not gRPC messages.
+            self.on_end(headers)
         self._tell()
 
     def on_message(self, message: bytes) -> None:

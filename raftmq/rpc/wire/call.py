@@ -15,10 +15,8 @@ from raftmq.rpc.wire.connection import (
     CALL_WINDOW,
     CANCEL,
     DATA,
-    END_HEADERS,
     END_STREAM,
     HEAD,
-    HEADERS,
     NO_ERROR,
     Connection,
     Unfinished,
@@ -47,9 +45,13 @@ class Call:
         self.window = connection.call_window
         """Bytes that may be sent."""
         self.is_open = True
+        self.is_refused = False
+        """A GOAWAY has guaranteed that the other side did not process the call (RFC 9113, 8.7)."""
+        self.received_bytes = 0
+        """All data that has arrived, including that of an incomplete message."""
         self._unsent: deque[memoryview] = deque()
         self._last: bytes | None = None
-        """The frame that ends this side, once there is one. It leaves after all that is unsent."""
+        """The trailers that end this side, or empty to end it without any. They leave after all that is unsent."""
         self._has_sent_all = False
         self._has_read_all = False
         self._unfinished = Unfinished()
@@ -85,7 +87,7 @@ class Call:
         return self.is_open and not self._unsent
 
     def send_headers(self, block: bytes) -> None:
-        self.connection.write(HEAD.pack(len(block) << 8 | HEADERS, END_HEADERS, self.number) + block)
+        self.connection.write_headers(self.number, block)
 
     def send(self, message: bytes) -> None:
         """Never waits, and calls nobody back."""
@@ -103,14 +105,11 @@ class Call:
         connection.window -= size
         connection.write(_LONE_MESSAGE.pack(size << 8 | DATA, 0, self.number, 0, len(message)) + message)
 
-    def end(self, trailers: bytes | None = None) -> None:
+    def end(self, trailers: bytes = b"") -> None:
         """Send nothing after what has been given. With `trailers`, as the side that answers has, the call is over."""
         if not self.is_open or self._last is not None:
             return
-        if trailers is None:
-            self._last = HEAD.pack(DATA, END_STREAM, self.number)
-        else:
-            self._last = HEAD.pack(len(trailers) << 8 | HEADERS, END_HEADERS | END_STREAM, self.number) + trailers
+        self._last = trailers
         if not self._unsent:
             self._send_last(self._last)
 
@@ -143,11 +142,13 @@ class Call:
         self.connection.write(HEAD.pack(len(first) << 8 | DATA, 0, self.number) + first)
         return True
 
-    def _send_last(self, frame: bytes) -> None:
-        self.connection.write(frame)
+    def _send_last(self, trailers: bytes) -> None:
         self._has_sent_all = True
-        if frame[3] == HEADERS:
+        if trailers:
+            self.connection.write_headers(self.number, trailers, END_STREAM)
             self.cancel(NO_ERROR)
+        else:
+            self.connection.write(HEAD.pack(DATA, END_STREAM, self.number))
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -166,7 +167,8 @@ class Call:
             self.on_headers(headers)
 
     def receive(self, data: memoryview, size: int, *, is_last: bool) -> None:
-        """The `data` of a frame, which had `size` bytes with its padding."""
+        """Take the `data` of a frame, or of a part of one. `size` includes the padding."""
+        self.received_bytes += size
         self._owed += size
         if self._has_read_all or self._owed > CALL_WINDOW:
             raise Violation("data after the end of a call, or beyond its window")
@@ -211,8 +213,9 @@ class Call:
                 self.connection.reset(self.number, code)
             self._forget()
 
-    def fail(self, reason: str) -> None:
+    def fail(self, reason: str, *, is_refused: bool = False) -> None:
         if self.is_open:
+            self.is_refused = is_refused
             self._forget()
             self.on_failure(reason)
 

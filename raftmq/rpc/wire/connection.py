@@ -1,7 +1,8 @@
 """One connection of HTTP/2 (RFC 9113), as much of it as gRPC needs, for either side.
 
 Frames of data take a short way: their nine bytes are read and written here, and their messages reach the call within
-the same callback of the event loop. All other frames are read by the library ``hyperframe``.
+the same callback of the event loop. A large one is passed on piece by piece as it arrives, so that the call can report
+progress on a slow link. All other frames are read by the library ``hyperframe``.
 
 Whatever the other side sends, it costs at most its connection, and bounded memory: a frame, a block of headers, and a
 message for each call. Only the end that dials begins calls.
@@ -11,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, cast
 
 from hpack import HPACKError
@@ -34,6 +36,7 @@ NUMBER_MAX = 2**31 - 1
 """Of calls, and of windows."""
 FIRST_WINDOW, FIRST_FRAME_BYTES, LARGEST_FRAME_BYTES = 65_535, 16_384, 2**24 - 1
 """The protocol's own: what holds until settings say otherwise, and the most that they may say."""
+FIRST_HEADER_TABLE_BYTES = 4_096
 
 FRAME_BYTES_MAX = 1024 * 1024
 CALL_WINDOW = 4 * 1024 * 1024
@@ -46,6 +49,8 @@ UNREAD_ANSWERS_MAX = 100_000
 
 _PING = frames.PingFrame(0, b"raftmq\0\0").serialize()
 _SETTINGS_ACK = frames.SettingsFrame(0, flags=["ACK"]).serialize()
+_EMPTY_HEADER_TABLE = b"\x20"
+"""HPACK's dynamic table size update to 0 bytes (RFC 7541, 6.3)."""
 _Settings = frames.SettingsFrame
 
 
@@ -108,6 +113,8 @@ class Connection(asyncio.Protocol):
         """The socket takes nothing for now."""
         self.is_retired = False
         """No call may begin any more, and it ends with the last one."""
+        self.has_timed_out = False
+        """It was closed because a ping was not answered."""
         # What the other side allows:
         self.window = self.call_window = FIRST_WINDOW
         self.frame_bytes = FIRST_FRAME_BYTES
@@ -121,6 +128,13 @@ class Connection(asyncio.Protocol):
         self._unpacker = Unpacker()
         self._headers: frames.HeadersFrame | None = None
         """A block that is continued in the next frame."""
+        self._data_left = 0
+        """Bytes of the current DATA frame that have not arrived yet."""
+        self._data_frame = (0, 0)
+        """The call and the flags of that frame."""
+        self._table_size_update: bytes | None = None
+        """The prefix of the next header block. None until the other side shrinks its header table."""
+        self._send_keepalive: Callable[[], None] | None = None
         self._owed = 0
         self._unread = 0
         self._misses = 0
@@ -180,15 +194,30 @@ class Connection(asyncio.Protocol):
         if not self.calls:
             self.close("the connection has served its time")
 
+    def use_keepalive(self, send: Callable[[], None]) -> None:
+        """Call `send` instead of sending a PING, and count only ``keepalive_acked`` as an answer.
+
+        A PING reaches only the next hop (RFC 9113, 6.7), so behind an HTTP/2 proxy it says nothing about the node.
+        """
+        self._send_keepalive = send
+        self._misses = 0  # The answer to a PING that is in flight would no longer count.
+
+    def keepalive_acked(self) -> None:
+        self._misses = 0
+
     def _await_turn(self) -> None:
         self._timer = self.loop.call_later(until_turn_s(self._pings.every_s), self._take_turn)
 
     def _take_turn(self) -> None:
         if self._misses >= self._pings.misses:
+            self.has_timed_out = True
             self.close(f"a ping was not answered within {self._pings.misses * self._pings.every_s:g} s")
             return
         if not self._misses:
-            self.write(_PING)
+            if self._send_keepalive is None:
+                self.write(_PING)
+            else:
+                self._send_keepalive()
         self._misses += 1
         self._await_turn()
 
@@ -198,6 +227,11 @@ class Connection(asyncio.Protocol):
         transport = self._transport
         if transport is not None and not self.reason and not transport.is_closing():
             transport.write(data)
+
+    def write_headers(self, call: int, block: bytes, flags: int = 0) -> None:
+        if self._table_size_update:
+            block, self._table_size_update = self._table_size_update + block, b""
+        self.write(HEAD.pack(len(block) << 8 | HEADERS, END_HEADERS | flags, call) + block)
 
     def reset(self, call: int, code: int) -> None:
         self.write(frames.RstStreamFrame(call, code).serialize())
@@ -221,7 +255,8 @@ class Connection(asyncio.Protocol):
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        self._misses = 0
+        if self._send_keepalive is None:
+            self._misses = 0
         try:
             self._read(data)
         except (Violation, HyperframeError, HPACKError) as error:
@@ -237,7 +272,8 @@ class Connection(asyncio.Protocol):
             if (whole := self._unfinished.add(bytes(data))) is None:
                 return
             data = whole
-        view, at, end = memoryview(data), 0, len(data)
+        view, end = memoryview(data), len(data)
+        at = self._continue_data(view) if self._data_left else 0
         while at < end and not self.reason:
             if end - at < HEAD.size:
                 self._unfinished.keep(view[at:], HEAD.size)
@@ -248,7 +284,11 @@ class Connection(asyncio.Protocol):
                 raise Violation(f"a frame of type {kind} with {length} bytes")
             body, after = at + HEAD.size, at + HEAD.size + length
             if after > end:
-                self._unfinished.keep(view[at:], after - at)
+                if kind == DATA and self._headers is None and not flags & PADDED:
+                    self._data_left, self._data_frame = length, (call & NUMBER_MAX, flags)
+                    self._continue_data(view[body:])
+                else:
+                    self._unfinished.keep(view[at:], after - at)
                 return
             if kind == DATA and self._headers is None:
                 self._on_data(call & NUMBER_MAX, flags, view[body:after])
@@ -257,6 +297,13 @@ class Connection(asyncio.Protocol):
                 frame.parse_body(view[body:after])
                 self._on_frame(frame)
             at = after
+
+    def _continue_data(self, data: memoryview) -> int:
+        """Pass on the part of `data` that belongs to the current DATA frame, and return its length."""
+        (number, flags), part = self._data_frame, data[: self._data_left]
+        self._data_left -= len(part)
+        self._on_data(number, 0 if self._data_left else flags, part)
+        return len(part)
 
     def _on_data(self, number: int, flags: int, body: memoryview) -> None:
         size = len(body)
@@ -287,6 +334,8 @@ class Connection(asyncio.Protocol):
             self._on_credit(frame.stream_id, frame.window_increment)
         elif isinstance(frame, frames.RstStreamFrame):
             if (call := self.calls.get(frame.stream_id)) is not None:
+                # By RFC 9113, 8.7, REFUSED_STREAM means "not processed". But haproxy 2.6 also sends it for a request
+                # that it has passed on, when its backend fails before answering. So the outcome stays unknown.
                 call.fail(f"the other side has reset the call, with code {frame.error_code}")
         elif isinstance(frame, frames.SettingsFrame):
             if "ACK" not in frame.flags:
@@ -335,6 +384,10 @@ class Connection(asyncio.Protocol):
             call.window += window - self.call_window  # it may be less than nothing now
         self.call_window, self.frame_bytes = window, min(frame_bytes, FRAME_BYTES_MAX)
         self.calls_max = settings.get(_Settings.MAX_CONCURRENT_STREAMS, self.calls_max)
+        table_bytes = settings.get(_Settings.HEADER_TABLE_SIZE, FIRST_HEADER_TABLE_BYTES)
+        if table_bytes < FIRST_HEADER_TABLE_BYTES and self._table_size_update is None:
+            # RFC 9113, 4.3.1. This side never uses the table, so one update to 0 satisfies all later settings too.
+            self._table_size_update = _EMPTY_HEADER_TABLE
         self.write(_SETTINGS_ACK)
         if not self._has_settings:
             self._has_settings = True
@@ -344,5 +397,5 @@ class Connection(asyncio.Protocol):
     def _on_go_away(self, last_call: int) -> None:
         if self._dials:
             for call in [call for number, call in self.calls.items() if number > last_call]:
-                call.fail("the other side takes no more calls")
+                call.fail("the other side takes no more calls", is_refused=True)
         self.retire()

@@ -21,6 +21,14 @@ HEADERS_BYTES_MAX = 16 * 1024
 """Of a block, packed or not. gRPC's libraries allow as much."""
 _KNOWN_MAX = 16
 _CODES = {str(number): name for name, number in code_pb2.Code.items()}
+_CODES_OF_HTTP = {
+    "400": "INTERNAL",
+    "401": "UNAUTHENTICATED",
+    "403": "PERMISSION_DENIED",
+    "404": "UNIMPLEMENTED",
+    **dict.fromkeys(("429", "502", "503", "504"), "UNAVAILABLE"),
+}
+"""gRPC's mapping for responses without ``grpc-status``. Any other HTTP status is UNKNOWN."""
 _CONTENT_TYPE = ("content-type", "application/grpc")
 _PRINTABLE = "".join(chr(code) for code in range(0x20, 0x7F) if chr(code) != "%")
 
@@ -53,9 +61,18 @@ def _text(value: str | bytes) -> str:
     return value if isinstance(value, str) else base64.b64encode(value).decode().rstrip("=")
 
 
+def is_http_error(headers: Headers) -> bool:
+    """Return whether a response begins with a final HTTP status other than 200, as a proxy's error page does."""
+    status = headers.get(":status", "200")
+    return status != "200" and not status.startswith("1")
+
+
 def status_in(headers: Headers) -> WireStatus:
     """What the last block of an answer says. Never raises: a trailer that cannot be read is left out."""
     if "grpc-status" not in headers:
+        if is_http_error(headers):
+            message = f"a proxy or another server answered with HTTP status {headers[':status'][:3]}"
+            return WireStatus(_CODES_OF_HTTP.get(headers[":status"], "UNKNOWN"), message, ())
         return WireStatus("UNAVAILABLE", "the answer has ended without a status of gRPC", ())
     found: list[Trailer] = []
     for name, value in headers.items():

@@ -12,12 +12,13 @@ from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqErro
 from raftmq.frozen import frozen
 from raftmq.rpc.interceptor import CallCounts, status_of
 from raftmq.rpc.wire import headers
-from raftmq.rpc.wire.call import Call
+from raftmq.rpc.wire.call import CREDIT_BYTES, Call
 from raftmq.rpc.wire.connection import CALLS_MAX, REFUSED_STREAM, Connection, Pings, Violation
 from raftmq.rpc.wire.headers import Headers
 
 ARRIVAL_S = 10.0
-"""For a connection to show what it speaks, and for the first message of a call to come."""
+"""For a connection to show what it speaks, and for the first message of a call to come. A large message gets this
+time again for as long as ``CREDIT_BYTES`` of it arrive in each such period."""
 PINGS = Pings(every_s=10.0, misses=2)
 """They only free the connections of peers that have vanished."""
 
@@ -32,6 +33,8 @@ class Accepted(Connection):
         self.address = address
         """Of the other side."""
         self.is_ready = False
+        self.request_headers: Headers = {}
+        """The headers of the newest call, for `begin` to read."""
         self._begin = begin
 
     def on_ready(self) -> None:
@@ -40,7 +43,7 @@ class Accepted(Connection):
     def on_call(self, number: int, headers: Headers) -> None:
         if number % 2 == 0:
             raise Violation("a call with an even number")
-        self.newest_call = number
+        self.newest_call, self.request_headers = number, headers
         if len(self.calls) >= CALLS_MAX:
             self.reset(number, REFUSED_STREAM)
         else:
@@ -57,11 +60,17 @@ class Answering(Call):
         self._method = method
         self._counts = counts
         self._has_begun = False
-        self._arrival = connection.loop.call_later(ARRIVAL_S, self.on_silence)
+        self._arrival = connection.loop.call_later(ARRIVAL_S, self._check_arrival, 0)
 
     def arrived(self) -> None:
         """Its first message is there, or will not be needed."""
         self._arrival.cancel()
+
+    def _check_arrival(self, received_before: int) -> None:
+        if self.received_bytes - received_before >= CREDIT_BYTES:
+            self._arrival = self.connection.loop.call_later(ARRIVAL_S, self._check_arrival, self.received_bytes)
+        else:
+            self.on_silence()
 
     def on_silence(self) -> None:
         self.finish(
