@@ -1362,6 +1362,7 @@ class GetServerInfoResponse(_message.Message):
     `sqs_settings` of topics, `leader_node_id` and `despite_absent_nodes` of CreateTopicRequest.
     CreateAccessKey, DeleteAccessKey, ListAccessKeys, `DeclareExchangeRequest.replaced_label`, `BindRequest.replaced`.
     14: topics are created, and partitions added, while a minority of their replicas is down.
+    `topic_id` of Receipt, PeekResponse, RedriveRequest, DropParkedRequest, SeekGroupRequest and CancelScheduledRequest.
     """
     boot_count: _builtins.int
     max_message_bytes: _builtins.int

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftmq.backup.contents import open_backup
-from raftmq.backup.files import MANIFEST, METADATA_SNAPSHOT_FORMAT, DamagedBackup, PartFile, read_parts
+from raftmq.backup.files import CUT_FORMAT, MANIFEST, DamagedBackup, PartFile, read_parts
 from raftmq.backup.restoring import plan_restore
 from raftmq.errors import PreconditionFailed, Unavailable
 from raftmq.ids import CONTROLLER_GROUP, Generation, LogIndex
@@ -78,7 +78,7 @@ async def test_a_restored_cluster_has_the_newest_metadata(tmp_path: Path, before
     await back_up(source, tmp_path)
     backup = open_backup(tmp_path)
     assert backup.metadata.image == source.replayed().image
-    assert json.loads((tmp_path / MANIFEST).read_bytes())["format"] == METADATA_SNAPSHOT_FORMAT
+    assert json.loads((tmp_path / MANIFEST).read_bytes())["format"] == CUT_FORMAT
 
     planned = plan_restore(backup, config(1, 2, 3), RESTORE_ID).image
     world = started(restored(tmp_path, config(1, 2, 3)))
