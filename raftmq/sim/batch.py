@@ -28,12 +28,13 @@ from typing import Any
 
 from raftmq.sim.group_plan import Life
 from raftmq.sim.network import NetworkConditions
+from raftmq.sim.pairs.features import PAIR_STATES
 from raftmq.sim.plan import KINDS, MEMBER_KINDS, Plan, Step, draw
 from raftmq.sim.queueing import WorkerFault
 from raftmq.sim.simulation import Result, run_plan, run_seed
 
 PACKAGE = Path(__file__).parent.parent
-APART = {"__main__.py", "backup", "blocking.py", "chaos", "cli", "console", "kafka", "observe", "server.py"}
+APART = {"__main__.py", "blocking.py", "chaos", "cli", "console", "kafka", "observe", "server.py"}
 """Parts of the package that no simulation comes near. Any other one may decide what becomes of a seed."""
 
 WORTH_REACHING = (
@@ -136,7 +137,7 @@ class Summary:
     def holes(self) -> list[str]:
         """Faults that never fired, and states that were never reached."""
         kinds = [kind for kind in (*KINDS, *MEMBER_KINDS) if not self.faults[kind]]
-        return kinds + [state for state in WORTH_REACHING if not self.states[state]]
+        return kinds + [state for state in (*WORTH_REACHING, *PAIR_STATES) if not self.states[state]]
 
     def as_json(self) -> dict[str, Any]:
         return {

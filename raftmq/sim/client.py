@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from random import Random
 from typing import Any, NamedTuple
 
@@ -18,6 +18,7 @@ from raftmq.sim.node import CLIENT_PORT, NodeProcess
 from raftmq.sim.process import Process
 from raftmq.v1 import (
     admin_pb2_grpc,
+    backup_pb2_grpc,
     broker_pb2_grpc,
     cluster_pb2_grpc,
     exchanges_pb2_grpc,
@@ -51,6 +52,7 @@ class SimChannel(NodeChannel):
 
     broker: Any = broker_pb2_grpc.BrokerStub(_METHODS)
     admin: Any = admin_pb2_grpc.AdminStub(_METHODS)
+    backup: Any = backup_pb2_grpc.BackupStub(_METHODS)
     cluster: Any = cluster_pb2_grpc.ClusterStub(_METHODS)
     exchanges: Any = exchanges_pb2_grpc.ExchangesStub(_METHODS)
     groups: Any = groups_pb2_grpc.GroupsStub(_METHODS)
@@ -76,13 +78,27 @@ class SimChannel(NodeChannel):
         async def serve(target: NodeProcess) -> bytes:
             return await target.serve_client(method.name, data, timeout_ms)
 
+        return method.read(await self._exchange(serve, timeout_ms))
+
+    async def read(self, method: Any, request: Any, *, timeout_ms: int) -> AsyncGenerator[Any, None]:
+        """See ``NodeChannel.read``. The answers travel together, after the node has sent the last one."""
+        answers: list[bytes] = []
+
+        async def serve(target: NodeProcess) -> bytes:
+            answers.extend(await target.serve_client_stream(method.name, request.SerializeToString()))
+            return b""
+
+        await self._exchange(serve, timeout_ms)
+        for answer in answers:
+            yield method.read(answer)
+
+    async def _exchange(self, serve: Callable[[NodeProcess], Awaitable[bytes]], timeout_ms: int) -> bytes:
         try:
-            answer = await self._network.call(self._process, self._node, serve, timeout_ms / 1000)
+            return await self._network.call(self._process, self._node, serve, timeout_ms / 1000)
         except RaftmqError as error:
             if status.is_bare(error) or (isinstance(error, Unavailable) and error.message.startswith("no connection")):
                 self._failed()
             raise
-        return method.read(answer)
 
     async def close(self) -> None:
         """Nothing is open."""

@@ -6,13 +6,15 @@ memory; it forms its cluster by the real exchange of ``Identify``.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from random import Random
 from typing import TYPE_CHECKING, Any
 
 from raftmq import status
 from raftmq.access.callers import ANONYMOUS
 from raftmq.assembly import NodeCore
+from raftmq.broker.dispatcher import CallDispatcher
+from raftmq.broker.quotas import Allowance
 from raftmq.config import NodeConfig
 from raftmq.controller.disk_epochs import HistoryLost, lost_history, regain
 from raftmq.controller.formation import empty_answer, join, known_formation
@@ -352,9 +354,26 @@ class NodeProcess(Process):
 
     async def serve_client(self, method: str, request: bytes, remaining_ms: float) -> bytes:
         """What the client listener does. Raises RaftmqError."""
+        return await self._client_calls().serve(method, request, remaining_ms, ANONYMOUS)
+
+    async def serve_client_stream(self, method: str, request: bytes) -> list[bytes]:
+        """Serve a stream that has a single request, and return all its answers. Raises RaftmqError."""
+        calls, answers = self._client_calls(), list[bytes]()
+
+        async def requests() -> AsyncIterator[bytes]:
+            yield request
+
+        async def send(answer: bytes) -> None:
+            answers.append(answer)
+
+        allowance = Allowance(calls.quotas, self.core.host.budget, "", method)
+        await calls.serve_stream(method, requests(), send, allowance, ANONYMOUS)
+        return answers
+
+    def _client_calls(self) -> CallDispatcher:
         if self.assembly is None:
             raise status.decode("UNAVAILABLE", "no listener yet", ())
-        return await self.assembly.calls.serve(method, request, remaining_ms, ANONYMOUS)
+        return self.assembly.calls
 
     # -- forming a cluster -------------------------------------------------------------------------------------------
 

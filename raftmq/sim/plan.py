@@ -19,6 +19,8 @@ from raftmq.sim.compacting import CompactionPlan, draw_compaction
 from raftmq.sim.group_plan import GroupPlan, draw_group
 from raftmq.sim.network import NetworkConditions
 from raftmq.sim.oracle import Partition
+from raftmq.sim.pairs.features import TRANSACTIONS
+from raftmq.sim.pairs.plan import PairPlan, draw_pairs
 from raftmq.sim.queueing import LETTERS, QueuePlan, WorkerFault, draw_worker_faults
 from raftmq.sim.retaining import DepthPlan, RetentionPlan, draw_depth, draw_group_limit, draw_retention
 from raftmq.sim.stub_clients import StubClientPlan
@@ -105,6 +107,7 @@ class Plan:
     depth: DepthPlan | None = None
     transactions: TransactionPlan | None = None
     compaction: CompactionPlan | None = None
+    pairs: PairPlan | None = None
 
     @property
     def partitions(self) -> list[Partition]:
@@ -119,6 +122,8 @@ class Plan:
             self.transactions.tune(assembly)
         if self.compaction is not None:
             self.compaction.tune(assembly)
+        if self.pairs is not None:
+            self.pairs.tune(assembly)
         if LETTERS in self.topics:
             assembly.dead_letters.interval_s = self.election_ms / 2000
             assembly.dead_letters.limit_ms = self.election_ms // 2
@@ -204,12 +209,17 @@ def _add_senders(plan: Plan, election: int, most: int) -> None:
 
 
 def _add_transactions_and_keys(plan: Plan) -> None:
-    """Users of transactional ids, and a compacted topic; each drawn for itself."""
+    """Draw transactions and a compacted topic, or else the pair workload. Each has a random stream of its own."""
     rng = Random(f"transactions {plan.seed}")
     plan.transactions = draw_transactions(rng, plan)
     if plan.transactions is not None:
         plan.steps += _troubled_ends(rng, plan)
     plan.compaction = draw_compaction(Random(f"compaction {plan.seed}"), plan)
+    if plan.transactions is None and plan.compaction is None:
+        rng = Random(f"pairs {plan.seed}")
+        plan.pairs = draw_pairs(rng, plan)
+        if plan.pairs is not None and TRANSACTIONS in plan.pairs.features:
+            plan.steps += _troubled_ends(rng, plan)
 
 
 def _add_rare_faults(plan: Plan, election: int) -> None:

@@ -141,14 +141,20 @@ class Histories:
 
     def metadata(self) -> MetadataImage:
         """As of the last entry that the controller committed: the nodes may all be replaying what came before."""
-        history = self.of(CONTROLLER_GROUP)
-        for index in range(self._image.version + 1, len(history.chains)):
+        for image in self.images(self._image):
+            self._image = image
+        return self._image
+
+    def images(self, after: MetadataImage | None = None) -> Iterator[MetadataImage]:
+        """Yield the metadata after each committed entry of the controller, from the start or following `after`."""
+        history, image = self.of(CONTROLLER_GROUP), MetadataImage() if after is None else after
+        for index in range(image.version + 1, len(history.chains)):
             entry = history.entry(LogIndex(index))
             if entry.kind is EntryKind.COMMAND:
                 for event in events.decode(entry.inline, entry.version):
-                    self._image = self._image.replay(event)
-            self._image = self._image.at(entry.index)
-        return self._image
+                    image = image.replay(event)
+            image = image.at(entry.index)
+            yield image
 
 
 def left_out(entries: Iterable[LogEntry]) -> set[LogIndex]:

@@ -33,6 +33,7 @@ from raftmq.sim.invariants import Final, Violated
 from raftmq.sim.invariants.clients import first_violation
 from raftmq.sim.members import Members
 from raftmq.sim.oracle import Answer, Oracle, Partition
+from raftmq.sim.pairs.run import PairRun
 from raftmq.sim.plan import MEMBER_KINDS, Plan, draw
 from raftmq.sim.process import Process
 from raftmq.sim.queue_workers import QueueWorkers
@@ -169,15 +170,20 @@ class Simulation:
         self.memberships = None if plan.group is None else Memberships(self.cluster, plan.group)
         self.transacting = None if plan.transactions is None else Transacting(self.cluster, plan.transactions)
         self.compacting = None if plan.compaction is None else Compacting(self.cluster, plan.compaction)
+        self.pairs = None if plan.pairs is None else PairRun.of(self.cluster, plan.pairs)
         self._tasks: list[tuple[Process, Task]] = []
         self._running: list[asyncio.Task[None]] = []
         self._asking: list[tuple[Process, asyncio.Task[None]]] = []
         """Clients whose calls may end without an answer: no later step depends on them."""
 
     def run(self) -> None:
-        self._form()
-        self._safety()
-        self._liveness()
+        try:
+            self._form()
+            self._safety()
+            self._liveness()
+        finally:
+            if self.pairs is not None:
+                self.pairs.close()
 
     # -- phases ------------------------------------------------------------------------------------------------------
 
@@ -194,6 +200,8 @@ class Simulation:
             self.transacting.prime(FORM_MICROS)
         if self.compacting is not None:
             self.compacting.prime(FORM_MICROS)
+        if self.pairs is not None:
+            self.pairs.prime()
 
     def _safety(self) -> None:
         self.phase = "safety"
@@ -234,6 +242,8 @@ class Simulation:
             self.memberships.start()
         if self.transacting is not None:
             self.transacting.start()
+        if self.pairs is not None:
+            self.pairs.start()
         self.began()
         cluster.run(plan.safety)
 
@@ -249,11 +259,13 @@ class Simulation:
         self.workforce.mend()
         for process, task in self._tasks:
             process.post(task.end)
+        if self.pairs is not None:
+            self.pairs.end()
         limit = HEAL_ELECTIONS * plan.election_ms * 1000 + 5_000_000
         cluster.expect_well(limit, self._unwell, f"not well {limit // 1000} ms after the faults were over")
         for process, asking in self._asking:
             process.post(asking.cancel)  # a consumer waits for records until it is stopped
-        longest = max(producer.delivery_ms for producer in plan.producers) * 1000 + 20_000_000
+        longest = max((producer.delivery_ms for producer in plan.producers), default=0) * 1000 + 20_000_000
         cluster.expect(longest, lambda: all(task.done() for task in self._running), "clients did not come to an end")
         self._write_anew()
         cluster.expect_well(limit, self._unwell, "not well after the last write")

@@ -206,7 +206,7 @@ def _expect_fitting(error: str, details: str) -> None:
 def told(error: str) -> str:
     """Which check it was that failed, from what it said."""
     head = error.partition(":")[0]
-    if len(head) > 3 and head[0] in "RLCQOTK" and head[1].isdigit():
+    if len(head) > 3 and head[0] in "RLCQOTKP" and head[1].isdigit():
         return head
     for word in ("halted", "spins", "cannot follow", "no cluster was formed", "out of range"):
         if word in error:

@@ -1,0 +1,14 @@
+"""A workload that uses several features on one topic, and one model that judges every combination of them.
+
+``features``    the list of features, and the pairs that raftmq rejects
+``plan``        draws the features of a seed
+``journal``     what clients asked for, and what they were told
+``context``     the state that the clients of a run share
+``producers``   clients that write, with and without transactions
+``consumers``   queue workers and members of a consumer group
+``operations``  what an operator does: add partitions, recreate the topic, move replicas, take a backup
+``logs``        the committed logs of the topic, including removed records and deleted topics
+``checks``      the properties P1 to P7; P8, progress, is part of ``run``
+``run``         the phases of a run, in the original cluster and in a restored one
+``restore``     builds a simulated cluster from a backup
+"""
