@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 
 from raftmq.sim.invariants import Violated
 from raftmq.sim.pairs.context import Context
@@ -115,7 +116,8 @@ class Checks:
         name, features = "P3 retention", self._context.features
         found = {message for message, _, _ in self._read.records}
         expected = [(r.message, r.key, r.value) for r in self._live.visible if r.message in found]
-        _require(self._read.records == expected, name, f"a reader gets {self._read.records} instead of {expected}")
+        for given, wanted in zip_longest(self._read.records, expected):
+            _require(given == wanted, name, f"a reader gets {given} instead of {wanted}")
         may_trim = COMPACT not in features and (self._expires or self._removes_acknowledged)
         for record in self._live.visible:
             is_removable = self._is_compactable(record) or self._is_dropped(record)
