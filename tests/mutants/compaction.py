@@ -5,12 +5,18 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raftmq.replica import compaction
+from raftmq.controller import reconciler
+from raftmq.replica import checkpoints, compaction
 from raftmq.replica.base import FoldOrder
+from raftmq.replica.depth import ConsumedPositions
 from raftmq.replica.folding import Folding
+from raftmq.replica.hidden import HiddenOffsets
+from raftmq.replica.log import LogEnd
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "compaction"
+TIMERS = "tests/replica/test_timers.py"
+READING = "tests/replica/test_compacted_reading.py"
 
 
 @mutant(AREA)
@@ -26,3 +32,62 @@ def aborted_records_replace(patch: Patch) -> None:
     @instead(patch, Folding, "_moving")
     def moving(order: Any, *rest: Any) -> FoldOrder:
         return replace(order(*rest), aborted=())
+
+
+@mutant(
+    AREA,
+    "tests/replica/test_compacted_queues.py",
+    "test_acknowledgements_remove_nothing_while_the_topic_is_compacted",
+)
+def acks_remove_compacted_keys(patch: Patch) -> None:
+    """A queue group that deletes on acknowledgement removes the keys of a compacted topic"""
+
+    @instead(patch, ConsumedPositions, "__init__")
+    def init(original: Any, self: ConsumedPositions, find: Any, *_: Any) -> None:
+        original(self, find)
+
+
+@mutant(AREA, READING, "test_tombstones_and_exact_times_stay_once_partitions_were_added")
+def tombstones_of_moved_keys_expire(patch: Patch) -> None:
+    """Tombstones expire after partitions were added, so that values in the old partitions come back"""
+
+    @instead(patch, reconciler, "compaction")
+    def settings(original: Any, *rest: Any) -> Any:
+        found = original(*rest)
+        return found and replace(found, has_moved_keys=False)
+
+
+@mutant(AREA, READING, "test_the_last_tombstone_of_a_quiet_partition_removes_the_value_and_expires")
+def newest_batch_never_compacted(patch: Patch) -> None:
+    """The newest batch is never compacted, so that the last tombstone of a quiet partition removes nothing"""
+    patch.setattr(reconciler, "COMPACTED_END", 1 << 30)
+
+
+@mutant(AREA, "tests/replica/test_hidden.py", "test_an_aborted_transaction_adds_no_records_bytes_or_age")
+def aborted_records_count_as_depth(patch: Patch) -> None:
+    """Aborted records and transaction markers count against depth limits"""
+    patch.setattr(HiddenOffsets, "add", lambda self, entry: None)
+
+
+@mutant(AREA, TIMERS, "test_a_partition_without_timers_writes_nothing")
+def timers_restart_with_each_leader(patch: Patch) -> None:
+    """A new leader continues the log tick from the last entry, so that idle time is lost"""
+
+    @instead(patch, LogEnd, "start_term")
+    def start(original: Any, self: LogEnd, now: int, wall_ms: int, _led_until: int) -> None:
+        original(self, now, wall_ms, -(1 << 60))
+
+
+@mutant(AREA, TIMERS, "test_time_without_a_leader_does_not_count")
+def timers_run_without_a_leader(patch: Patch) -> None:
+    """A new leader counts the time during which the partition had no leader"""
+
+    @instead(patch, LogEnd, "start_term")
+    def start(original: Any, self: LogEnd, now: int, wall_ms: int, _led_until: int) -> None:
+        original(self, now, wall_ms, now)
+
+
+@mutant(AREA, TIMERS, "test_repeated_restarts_of_all_nodes_do_not_stop_a_lease")
+def no_clock_checkpoints(patch: Patch) -> None:
+    """An idle leader never writes its log tick, so that repeated restarts stop all timers"""
+    patch.setattr(checkpoints, "UNRECORDED_MIN_MS", 1 << 40)
