@@ -52,7 +52,9 @@ class Checks:
         self._newest = live.newest()
         self._stored = {record.message.id: record for record in live.records}
         self._deleted = {record.message: record for logs in deleted for record in logs.records}
-        self._deleted_ids = {message.id for message in self._deleted}
+        self._deleted_ids = {message.id for message in self._deleted} | {
+            write.id for write in self._journal.writes if write.receipt and write.receipt.topic_id != live.topic.topic_id
+        }
         self._committed = {
             self._journal.writes[record.message.id].transaction for record in live.records if record.is_visible
         }
@@ -89,7 +91,7 @@ class Checks:
             _require(copies[write.id] == 1, name, f"{write} is stored {copies[write.id]} times")
             _require((record.key, record.value) == (write.key, write.value), name, f"{write} is stored as {record}")
             _require(write.outcome is not Outcome.FAIL or not record.is_visible, name, f"{write} failed and is stored")
-            is_in_place = write.position in (None, (record.message.partition, record.message.offset))
+            is_in_place = write.receipt in (None, (self._live.topic.topic_id, record.message.partition, record.message.offset))
             _require(is_in_place or write.id in self._deleted_ids, name, f"{write} is stored as {record}")
 
     def _transactions(self) -> None:
@@ -132,8 +134,8 @@ class Checks:
         for (_, key), record in self._newest.items():
             candidates[key].append(record)
         for key, records in candidates.items():
-            newest_ms = max(record.message.append_time_ms for record in records)
-            newest = [record for record in records if record.message.append_time_ms == newest_ms]
+            newest_ms = max(record.append_time_ms for record in records)
+            newest = [record for record in records if record.append_time_ms == newest_ms]
             allowed = [record.value for record in newest] + [None for record in newest if self._is_trimmed(record)]
             value = self._read.table.get(key)
             _require(value in allowed, "P4 table", f"a table has {value!r} for {key!r}, whose newest is {newest}")
@@ -226,7 +228,7 @@ class Checks:
             return False
         if is_consumer_group:
             return self._expires or self._removes_acknowledged
-        return self._expires and group == "log" and record.deliver_at_ms <= record.message.append_time_ms
+        return self._expires and group == "log" and record.deliver_at_ms <= record.append_time_ms
 
 
 def _require(condition: bool, name: str, complaint: str) -> None:

@@ -34,7 +34,7 @@ RETRY_PAUSE_S = 0.05
 
 
 def message_of(record: ConsumedRecord | QueueMessage) -> Message:
-    return Message(id_in(record.headers), record.partition, record.offset, record.append_time_ms)
+    return Message(id_in(record.headers), record.partition, record.offset, record.append_time_ms // 1000)
 
 
 class TokenWorker:
@@ -63,7 +63,7 @@ class TokenWorker:
     async def _handle(self, wire: queue_pb2.QueueMessage, asked: int) -> None:
         context, rng = self._context, self._task.rng
         headers = [(header.name, header.value) for header in wire.record.headers]
-        message = Message(id_in(headers), wire.partition, wire.offset, wire.append_time_ms)
+        message = Message(id_in(headers), wire.partition, wire.offset, wire.append_time_ms // 1000)
         delivery = Delivery(self._group, message, asked, context.now(), wire.attempt, wire.first_delivery_time_ms)
         context.journal.deliveries.append(delivery)
         earlier, old_token = self._tokens.get((wire.partition, wire.offset), (message, b""))

@@ -14,13 +14,20 @@ ID_HEADER = "id"
 
 
 class Message(NamedTuple):
-    """Identifies a stored record. The append time tells apart the copies that a retry left in two topics of one
-    name."""
+    """Identifies a stored record."""
 
     id: int
     partition: int
     offset: int
-    append_time_ms: int
+    append_time_s: int
+    """Tells apart the copies that a retry left in two topics of one name. It is in seconds because readers of
+    compacted records get no finer time."""
+
+
+class Position(NamedTuple):
+    topic_id: int
+    partition: int
+    offset: int | None
 
 
 def id_in(headers: Iterable[tuple[str, bytes]]) -> int:
@@ -52,8 +59,7 @@ class Write(Request):
     value: bytes | None
     transaction: int | None = None
     """An index into `Journal.transactions`."""
-    position: tuple[int, int | None] | None = None
-    """The partition and offset in its receipt."""
+    receipt: Position | None = None
 
     @property
     def headers(self) -> tuple[tuple[str, bytes]]:

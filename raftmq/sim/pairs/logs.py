@@ -22,6 +22,7 @@ class Stored(NamedTuple):
     message: Message
     key: bytes
     value: bytes | None
+    append_time_ms: int
     deliver_at_ms: int
     is_visible: bool
     """False for a record of a transaction that is open or aborted."""
@@ -89,5 +90,5 @@ def _records(partition: int, entries: list[LogEntry]) -> Iterator[Stored]:
         for offset, record in enumerate(decode_records(header, entry.payload), entry.base_offset):
             number = id_in((header.name, header.value) for header in record.headers)
             value = record.value if record.HasField("value") else None
-            message = Message(number, partition, offset, entry.wall_ms)
-            yield Stored(message, record.key, value, record.deliver_at_ms, entry.index not in hidden)
+            message = Message(number, partition, offset, entry.wall_ms // 1000)
+            yield Stored(message, record.key, value, entry.wall_ms, record.deliver_at_ms, entry.index not in hidden)

@@ -13,7 +13,7 @@ from raftmq.client.types import RecordReceipt
 from raftmq.errors import FencedProducer, RaftmqError
 from raftmq.sim.pairs.context import Context
 from raftmq.sim.pairs.features import SCHEDULES
-from raftmq.sim.pairs.journal import Request, Write
+from raftmq.sim.pairs.journal import Position, Request, Write
 from raftmq.sim.pairs.plan import TOPIC
 from raftmq.sim.workload import Task
 from raftmq.testkit.history import Outcome
@@ -107,7 +107,8 @@ class Writer:
             write.failed(self._context.now(), error)
         else:
             write.succeeded(self._context.now())
-            write.position = future.result().partition, future.result().offset
+            receipt = future.result()
+            write.receipt = Position(receipt.batch.topic_id, receipt.partition, receipt.offset)
 
     async def transaction(self, body: Body, *, commits: bool, consumer: GroupConsumer | None = None) -> bool:
         """Run `body` in a transaction, and enter the outcome in the journal. Returns whether the transaction began."""
