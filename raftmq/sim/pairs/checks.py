@@ -22,7 +22,7 @@ from raftmq.sim.pairs.features import (
     SIZE_RETENTION,
 )
 from raftmq.sim.pairs.journal import Completion, Message, Write
-from raftmq.sim.pairs.logs import Stored, TopicLogs
+from raftmq.sim.pairs.logs import Stored, TopicLogs, first_committed_offsets
 from raftmq.sim.pairs.plan import CONSUMER_GROUP_NAME
 from raftmq.sim.pairs.producers import BATCH_RECORDS_MAX
 from raftmq.testkit.history import NEVER, Outcome
@@ -59,6 +59,7 @@ class Checks:
             self._journal.writes[record.message.id].transaction for record in live.records if record.is_visible
         }
         """The transactions that have a visible record."""
+        self._group_starts = first_committed_offsets(context.cluster.checker.histories, live.topic.topic_id)
         features = context.features
         self._expires = SIZE_RETENTION in features or COMPACT_DELETE in features
         self._removes_acknowledged = context.removes_acknowledged
@@ -224,7 +225,11 @@ class Checks:
         is_consumer_group = group == CONSUMER_GROUP_NAME
         if self._is_dropped(record) or (is_consumer_group and self._is_compactable(record)):
             return True
-        if QUEUE_ALL_GROUPS in self._context.features or not self._is_trimmed(record):
+        if not self._is_trimmed(record):
+            return False
+        if is_consumer_group and record.message.offset < self._group_starts.get(record.message.partition, NEVER):
+            return True  # it was removed before the group began to read the partition
+        if QUEUE_ALL_GROUPS in self._context.features:
             return False
         if is_consumer_group:
             return self._expires or self._removes_acknowledged

@@ -6,8 +6,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from raftmq.consumer_groups.machine import GroupsMachine
 from raftmq.ids import GroupId, LogIndex
 from raftmq.metadata.image import TopicRecord
+from raftmq.metadata.topics import GROUPS_TOPIC
 from raftmq.partition import commands
 from raftmq.raft.types import EntryKind
 from raftmq.records.batch import FLAG_CONTROL, decode_records
@@ -68,6 +70,20 @@ def topic_logs(histories: Histories) -> list[TopicLogs]:
             logs.partition_bytes.append(sum(entry.stored_bytes for entry in entries))
             logs.compactions += sum(map(_is_compaction, entries))
     return list(found.values())
+
+
+def first_committed_offsets(histories: Histories, topic_id: int) -> dict[int, int]:
+    """Return the offset at which the consumer group began, for each partition of a topic that it has begun to read."""
+    coordinators, first = histories.metadata().topics.get(GROUPS_TOPIC), dict[int, int]()
+    for coordinator in () if coordinators is None else coordinators.partitions:
+        machine = GroupsMachine()
+        for entry in _entries(histories, coordinator.group):
+            machine.apply(entry)
+            for group in machine.groups.values():
+                for key, committed in group.offsets.items():
+                    if key.topic_id == topic_id:
+                        first.setdefault(key.partition, committed.position.offset)
+    return first
 
 
 def _entries(histories: Histories, group: GroupId) -> list[LogEntry]:
