@@ -27,6 +27,8 @@ from raftmq.v1 import (
     transactions_pb2_grpc,
 )
 
+STREAM_DELAY_MAX_S = 0.15
+
 
 class _Method(NamedTuple):
     """What to call, and how to read the answer."""
@@ -81,7 +83,9 @@ class SimChannel(NodeChannel):
         return method.read(await self._exchange(serve, timeout_ms))
 
     async def read(self, method: Any, request: Any, *, timeout_ms: int) -> AsyncGenerator[Any, None]:
-        """See ``NodeChannel.read``. The answers travel together, after the node has sent the last one."""
+        """See ``NodeChannel.read``. Streams that are opened together start at different times, so they see different
+        states of the cluster. The answers travel together, after the node has sent the last one."""
+        await asyncio.sleep(self._process.rng.random() * STREAM_DELAY_MAX_S)
         answers: list[bytes] = []
 
         async def serve(target: NodeProcess) -> bytes:

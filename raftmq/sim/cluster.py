@@ -19,11 +19,11 @@ import structlog
 
 from raftmq.client.client import Client
 from raftmq.config import ClusterConfig
-from raftmq.ids import GroupId, ReplicaId, StoreId
+from raftmq.ids import GroupId, NodeId, ReplicaId, StoreId
 from raftmq.ports import Channel, Frame
 from raftmq.rpc.codec import decode_frame, encode_frame, parse_frame
 from raftmq.sim.checker import Checker
-from raftmq.sim.client import sim_client
+from raftmq.sim.client import SimChannel, sim_client
 from raftmq.sim.disk import SimDriver
 from raftmq.sim.group_plan import rack_of
 from raftmq.sim.network import Network
@@ -132,6 +132,12 @@ class SimCluster:
         """A client in a process that may have others."""
         rng = Random(f"retry {name} {process.number} {self.plan.seed}")
         return sim_client(self.network, process, self.nodes, rng)
+
+    def channels(self) -> list[SimChannel]:
+        """Return a channel to each node, for the client process that is running."""
+        loop = asyncio.get_running_loop()
+        process = next(process for process in self.clients.values() if process.loop is loop)
+        return [SimChannel(self.network, process, NodeId(node)) for node in self.nodes]
 
     def spawn(self, process: Process, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine in a process. Whatever it raises fails the run."""

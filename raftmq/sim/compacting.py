@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING
 from raftmq.assembly import NodeCore
 from raftmq.errors import DataLoss, NotFound, RaftmqError
 from raftmq.frozen import frozen
-from raftmq.ids import NodeId
 from raftmq.sim.client import SimChannel
 from raftmq.sim.oracle import Keyed, KeyedRead
 from raftmq.sim.workload import Task, until_done
@@ -138,7 +137,7 @@ class Compacting:
 
     async def read(self, task: Task) -> None:
         """In small steps and large ones, each from another node; and again and again from the start."""
-        channels, rng, at = self._channels(), task.rng, 0
+        channels, rng, at = self._cluster.channels(), task.rng, 0
         while not task.stopping():
             try:
                 answer = await self._fetch(rng.choice(channels), at, rng.choice((1, 100, 0)))
@@ -147,12 +146,6 @@ class Compacting:
                 if not error.retriable and not isinstance(error, (NotFound, DataLoss)):
                     raise
             await self._rest(task)
-
-    def _channels(self) -> list[SimChannel]:
-        """Of the process that calls."""
-        loop = asyncio.get_running_loop()
-        process = next(process for process in self._cluster.clients.values() if process.loop is loop)
-        return [SimChannel(self._cluster.network, process, NodeId(node)) for node in self._cluster.nodes]
 
     async def _fetch(self, channel: SimChannel, at: int, max_bytes: int) -> broker_pb2.FetchResponse:
         request = broker_pb2.FetchRequest(
@@ -174,7 +167,7 @@ class Compacting:
         process, client = self._cluster.client("k-reads")
 
         async def read() -> None:
-            wholes = [await self._whole(channel) for channel in self._channels()]
+            wholes = [await self._whole(channel) for channel in self._cluster.channels()]
             assert all(whole == wholes[0] for whole in wholes), f"K2 equal bases: nodes give {wholes}"
             async with client, client.table(PRICES) as table:
                 self._oracle.table = dict(table)

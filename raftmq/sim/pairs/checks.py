@@ -51,9 +51,12 @@ class Checks:
         self._read = read
         self._newest = live.newest()
         self._stored = {record.message.id: record for record in live.records}
+        self._visible = {record.message for record in live.visible}
         self._deleted = {record.message: record for logs in deleted for record in logs.records}
         self._deleted_ids = {message.id for message in self._deleted} | {
-            write.id for write in self._journal.writes if write.receipt and write.receipt.topic_id != live.topic.topic_id
+            write.id
+            for write in self._journal.writes
+            if write.receipt and write.receipt.topic_id != live.topic.topic_id
         }
         self._committed = {
             self._journal.writes[record.message.id].transaction for record in live.records if record.is_visible
@@ -92,7 +95,10 @@ class Checks:
             _require(copies[write.id] == 1, name, f"{write} is stored {copies[write.id]} times")
             _require((record.key, record.value) == (write.key, write.value), name, f"{write} is stored as {record}")
             _require(write.outcome is not Outcome.FAIL or not record.is_visible, name, f"{write} failed and is stored")
-            is_in_place = write.receipt in (None, (self._live.topic.topic_id, record.message.partition, record.message.offset))
+            is_in_place = write.receipt in (
+                None,
+                (self._live.topic.topic_id, record.message.partition, record.message.offset),
+            )
             _require(is_in_place or write.id in self._deleted_ids, name, f"{write} is stored as {record}")
 
     def _transactions(self) -> None:
@@ -144,7 +150,6 @@ class Checks:
     def _deliveries(self) -> None:
         """P5: A group is given only visible records, and never one that it had completed before it asked."""
         name = "P5 deliveries"
-        visible = {record.message for record in self._live.visible}
         completed: dict[tuple[str, Message], int] = {}
         for completion in self._journal.completions:
             key = completion.group, completion.message
@@ -152,7 +157,7 @@ class Checks:
         for delivery in self._journal.deliveries:
             if delivery.message in self._deleted:
                 continue
-            _require(delivery.message in visible, name, f"{delivery} is not a visible record of the log")
+            _require(delivery.message in self._visible, name, f"{delivery} is not a visible record of the log")
             since = completed.get((delivery.group, delivery.message), NEVER)
             _require(delivery.asked < since, name, f"{delivery} was completed at {since}")
 
@@ -169,6 +174,8 @@ class Checks:
                 attempted.add(key)
                 transacted[key] += 1
                 _require(transacted[key] == 1, name, f"two transactions have completed {key}")
+                is_stored = completion.message in self._visible or completion.message in self._deleted
+                _require(is_stored, name, f"a transaction has completed {key}, which is not in the log")
         groups = [*self._context.queue_groups(), *[CONSUMER_GROUP_NAME] * (CONSUMER_GROUP in self._context.features)]
         for group in groups:
             for record in self._live.visible:

@@ -17,14 +17,12 @@ from raftmq.client.queue_message import QueueMessage
 from raftmq.client.transactions import Transaction
 from raftmq.client.types import ConsumedRecord
 from raftmq.errors import RaftmqError
-from raftmq.ids import NodeId
 from raftmq.sim.client import SimChannel
 from raftmq.sim.pairs.context import Context
 from raftmq.sim.pairs.features import MESSAGE_LEASES, TRANSACTIONS
 from raftmq.sim.pairs.journal import Completion, Delivery, Message, OwnLease, id_in
 from raftmq.sim.pairs.plan import CONSUMER_GROUP_NAME, TOPIC
 from raftmq.sim.pairs.producers import RESULT_KEY, Writer
-from raftmq.sim.process import Process
 from raftmq.sim.workload import Task
 from raftmq.v1 import queue_pb2
 
@@ -40,10 +38,9 @@ def message_of(record: ConsumedRecord | QueueMessage) -> Message:
 class TokenWorker:
     """A queue worker that makes single calls to random nodes, so that it knows the outcome of each attempt."""
 
-    def __init__(self, context: Context, task: Task, process: Process, group: str) -> None:
+    def __init__(self, context: Context, task: Task, group: str) -> None:
         self._context = context
         self._task = task
-        self._process = process
         self._group = group
         self._tokens: dict[tuple[int, int], tuple[Message, bytes]] = {}
         """The last message and token that the worker had at each partition and offset."""
@@ -115,9 +112,8 @@ class TokenWorker:
             raise status.from_message(failure.error)
 
     async def _call(self, method: Any, request: Any, wait_ms: int = 0) -> Any:
-        cluster = self._context.cluster
         request.topic, request.group = TOPIC, self._group
-        channel = SimChannel(cluster.network, self._process, NodeId(self._task.rng.choice(list(cluster.nodes))))
+        channel = self._task.rng.choice(self._context.cluster.channels())
         return await channel.call(method, request, timeout_ms=wait_ms + self._context.timeout_ms)
 
 

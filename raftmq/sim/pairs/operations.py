@@ -25,12 +25,10 @@ from raftmq.sim.pairs.features import (
 )
 from raftmq.sim.pairs.journal import Request
 from raftmq.sim.pairs.plan import TOPIC
-from raftmq.sim.process import WALL_START_MS, Process
+from raftmq.sim.process import WALL_START_MS
 from raftmq.sim.workload import Task, until_done
 
 RETRY_PAUSE_S = 0.1
-SLOW_TURN_MICROS = (1_000, 40_000)
-"""The backup runs on a busy machine, so that clients get work done between its reads."""
 
 
 class Operator:
@@ -39,7 +37,7 @@ class Operator:
         self._scratch: TemporaryDirectory[str] | None = None
         self.backup: tuple[Request, Path] | None = None
         """When the backup was taken, and its directory."""
-        self.operations: dict[Feature, Callable[[Task, Process], Awaitable[None]]] = {
+        self.operations: dict[Feature, Callable[[Task], Awaitable[None]]] = {
             ADDED_PARTITIONS: self._add_partitions,
             RECREATION: self._recreate,
             REPLICA_MOVES: self._move_replica,
@@ -97,14 +95,14 @@ class Operator:
             )
         )
 
-    async def _add_partitions(self, task: Task, _process: Process) -> None:
+    async def _add_partitions(self, task: Task) -> None:
         context = self._context
         partitions = context.plan.partitions + task.rng.randint(1, 2)
         await until_done(
             lambda: task.client.admin.alter_topic(TOPIC, partitions=partitions, timeout_ms=5 * context.timeout_ms)
         )
 
-    async def _recreate(self, task: Task, _process: Process) -> None:
+    async def _recreate(self, task: Task) -> None:
         context = self._context
 
         async def delete() -> None:
@@ -117,7 +115,7 @@ class Operator:
         await self._create(task)
         recreation.succeeded(context.now())
 
-    async def _move_replica(self, task: Task, _process: Process) -> None:
+    async def _move_replica(self, task: Task) -> None:
         """Start a move. The number of attempts is limited, because the spare node may have been drained."""
         context, rng = self._context, task.rng
         for _ in range(20):
@@ -133,11 +131,10 @@ class Operator:
                     return
             await asyncio.sleep(RETRY_PAUSE_S)
 
-    async def _back_up(self, task: Task, process: Process) -> None:
+    async def _back_up(self, task: Task) -> None:
         """Take backups, with the code of ``raftmq backup``, until one is complete."""
         context, client = self._context, task.client
         self._scratch = TemporaryDirectory(prefix="raftmq-sim-")
-        process.turn_micros = task.rng.choice((process.turn_micros, SLOW_TURN_MICROS))
         for attempt in count():
             backup, directory = Request(invoked=context.now()), Path(self._scratch.name, str(attempt))
             with context.tolerating_errors():

@@ -34,7 +34,7 @@ from raftmq.sim.workload import Task, until_done
 from raftmq.testkit.history import Outcome
 
 T = TypeVar("T")
-Work = Callable[[Task, Process], Awaitable[T]]
+Work = Callable[[Task], Awaitable[T]]
 
 LIMIT_MICROS = 40_000_000
 """The virtual time that each step may take once the faults are over."""
@@ -64,7 +64,7 @@ class PairRun:
 
     def prime(self) -> None:
         """Create the topic."""
-        self._finish("setup", lambda task, _: self._operator.set_up(task))
+        self._finish("setup", self._operator.set_up)
 
     def start(self) -> None:
         """Start the clients, and schedule the operations for random times during the faults."""
@@ -97,7 +97,7 @@ class PairRun:
 
         async def connected() -> T:
             await until_done(client.__aenter__)
-            return await work(task, process)
+            return await work(task)
 
         return cluster.spawn(process, connected())
 
@@ -114,24 +114,24 @@ class PairRun:
 
     def _start_clients(self) -> None:
         context = self._context
-        self._writing.append(self._spawn("producer", lambda task, _: Writer(context, task).produce()))
+        self._writing.append(self._spawn("producer", lambda task: Writer(context, task).produce()))
         groups = list(context.queue_groups())
         for group in groups:
             self._spawn(f"worker {group}", partial(self._work, group))
         if features.CONSUMER_GROUP in context.features:
-            self._spawn("member", lambda task, _: Member(context, task).run())
+            self._spawn("member", lambda task: Member(context, task).run())
         if features.TRANSACTIONS in context.features:
-            self._writing.append(self._spawn("transactor", lambda task, _: Writer(context, task).transact()))
+            self._writing.append(self._spawn("transactor", lambda task: Writer(context, task).transact()))
             if groups:
                 group = groups[self._cluster.plan.seed % len(groups)]
-                self._writing.append(self._spawn("biller", lambda task, _: work_in_transactions(context, task, group)))
+                self._writing.append(self._spawn("biller", lambda task: work_in_transactions(context, task, group)))
 
-    async def _work(self, group: str, task: Task, process: Process) -> None:
-        await TokenWorker(self._context, task, process, group).run()
+    async def _work(self, group: str, task: Task) -> None:
+        await TokenWorker(self._context, task, group).run()
 
-    async def _operate(self, operation: Work[None], task: Task, process: Process) -> None:
+    async def _operate(self, operation: Work[None], task: Task) -> None:
         await asyncio.sleep(task.rng.uniform(0.2, 1.0) * self._cluster.plan.safety / 1e6)
-        await operation(task, process)
+        await operation(task)
 
     # -- the end -----------------------------------------------------------------------------------------------------
 
@@ -145,7 +145,7 @@ class PairRun:
         for process, task in self._tasks:
             process.post(task.end)
         self._expect(self._writing, "P8 progress: a producer does not finish")
-        read = self._finish("final", lambda task, _: self._drain(task))
+        read = self._finish("final", self._drain)
         for process, _ in self._tasks:
             process.kill()
         cluster.checker.full()
@@ -245,7 +245,7 @@ class PairRun:
         run = PairRun(Context(cluster, context.plan, context.features, journal, "restored-"))
         try:
             cluster.start()
-            if not run._finish("lister", lambda task, _: _has_topic(task.client)):
+            if not run._finish("lister", lambda task: _has_topic(task.client)):
                 overlaps = any(
                     recreation.invoked < backup.returned and backup.invoked < recreation.returned
                     for recreation in context.journal.recreations
