@@ -446,14 +446,14 @@ def _in_base(store: Store, generation: Generation, wall_ms: int) -> Offset | Non
 
 def expired_before(store: Store, generation: Generation, until_ms: int, spare: int) -> Offset:
     """Where the log may begin so that no record of the base is left that was appended at `until_ms` or earlier, and
-    `spare` bytes more are free. 0: all of them may stay. Raises StorageError."""
+    up to `spare` bytes are freed in all. 0: all of them may stay. Raises StorageError."""
     start = Offset(0)
     for count, (key, value) in enumerate(store.held(generation, RECORD, KEY)):
         try:
             is_old = decode_kept(value).wall_ms <= until_ms
         except CorruptBase as error:
             raise StorageError(f"generation {generation}: {error}") from error
-        if not (is_old or spare > 0) or count == EXPIRED_MAX:
+        if not (is_old or spare >= len(value)) or count == EXPIRED_MAX:
             break
         spare -= len(value)
         start = Offset(key_offset(key) + 1)

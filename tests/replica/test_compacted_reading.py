@@ -135,6 +135,17 @@ def test_what_is_too_old_goes_where_the_topic_says_so_too() -> None:
         table.until(lambda: table.group(table.lead, GROUP).machine.log_start_offset >= 10, 300)
 
 
+def test_size_retention_keeps_a_compacted_record_until_enough_newer_bytes_follow() -> None:
+    with made(cleanup_policy="compact_delete", retention_bytes=5_000, min_dirty_percent=0) as table:
+        table.put(1, b"x" * 10_000)
+        table.put(2, b"small")
+        table.until(table.compacted, 120)
+        table.pass_time(20)
+        assert table.group(table.lead, GROUP).machine.log_start_offset == 0
+        table.put(3, b"y" * 10_000)
+        table.until(lambda: table.group(table.lead, GROUP).machine.log_start_offset > 0, 120)
+
+
 def test_turned_off_compaction_leaves_what_there_is(table: Table) -> None:
     for number in range(20):
         table.put(number % KEYS, b"%d" % number)
