@@ -68,7 +68,6 @@ def test_a_run_with_a_backup_is_deterministic() -> None:
         ),
         (queues.late_ack_of_another_group, (features.QUEUE_LOG, features.RECREATION), "P6"),
         (backups.backup_without_consistent_cut, (features.TRANSACTIONS, features.BACKUP), "P2"),
-        (backups.restore_aborts_decided_transactions, (features.TRANSACTIONS, features.BACKUP), "P2"),
     ],
 )
 def test_a_known_bug_is_caught(

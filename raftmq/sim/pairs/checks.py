@@ -240,7 +240,8 @@ class Checks:
             return False
         if is_consumer_group:
             return self._expires or self._removes_acknowledged
-        return self._expires and group == "log" and record.deliver_at_ms <= record.append_time_ms
+        was_due = record.deliver_at_ms <= self._live.trimmed_ms[record.message.partition]
+        return self._expires and group == "log" and was_due
 
 
 def _require(condition: bool, name: str, complaint: str) -> None:

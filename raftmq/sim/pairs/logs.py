@@ -40,6 +40,8 @@ class TopicLogs:
     """Sorted by partition and offset."""
     ends: list[int] = field(default_factory=list)
     """The next offset of each partition."""
+    trimmed_ms: list[int] = field(default_factory=list)
+    """When each partition was last trimmed, by its log's clock; 0 if it never was."""
     partition_bytes: list[int] = field(default_factory=list)
     compactions: int = 0
     moves: int = 0
@@ -67,6 +69,7 @@ def topic_logs(histories: Histories) -> list[TopicLogs]:
             entries = _entries(histories, partition.group)
             logs.records += _records(partition.partition, entries)
             logs.ends.append(histories.of(partition.group).end)
+            logs.trimmed_ms.append(max((entry.wall_ms for entry in entries if _is_trim(entry)), default=0))
             logs.partition_bytes.append(sum(entry.stored_bytes for entry in entries))
             logs.compactions += sum(map(_is_compaction, entries))
     return list(found.values())
@@ -89,6 +92,11 @@ def first_committed_offsets(histories: Histories, topic_id: int) -> dict[int, in
 def _entries(histories: Histories, group: GroupId) -> list[LogEntry]:
     history = histories.of(group)
     return [history.entry(LogIndex(index)) for index in range(1, len(history.chains))]
+
+
+def _is_trim(entry: LogEntry) -> bool:
+    is_command = entry.kind is EntryKind.COMMAND
+    return is_command and isinstance(commands.decode(entry.inline, entry.version), commands.TrimCommand)
 
 
 def _is_compaction(entry: LogEntry) -> bool:
