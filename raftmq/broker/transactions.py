@@ -19,7 +19,7 @@ from raftmq.broker.methods import FanOut, MethodHandler, Responders, SubRequest,
 from raftmq.broker.view import MetadataView
 from raftmq.consumer_groups.types import TopicPartition
 from raftmq.coordinator.transactions import TransactionCoordinator
-from raftmq.errors import InvalidArgument, NotReady, UnknownTransaction
+from raftmq.errors import InvalidArgument, NotReady, UnknownTopic, UnknownTransaction
 from raftmq.ids import CONTROLLER_GROUP, GroupId, ProducerId
 from raftmq.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
 from raftmq.records.batch import partition_for_key
@@ -273,10 +273,12 @@ class TransactionClient:
         timeout_ms: int,
     ) -> None:
         """Return once the coordinator of `transaction` knows that it has these parts. Raises FencedProducer,
-        UnknownTransaction, and NotReady where the last end takes too long to get everywhere."""
+        UnknownTransaction, UnknownTopic, and NotReady where the last end takes too long to get everywhere."""
         request = transactions_pb2.EnlistRequest(transaction=transaction, groups=groups)
-        names = {topic.topic_id: topic.name for topic in self._view.cluster.image.topics.values()}
+        names = self._view.cluster.image.topic_names
         for key in partitions:
+            if key.topic_id not in names:
+                raise UnknownTopic("the topic was deleted while the request was waiting", field="topic")
             request.partitions.add(topic=names[key.topic_id], partition=key.partition, topic_id=key.topic_id)
         await self._calls.serve(ENLIST, request.SerializeToString(), min(timeout_ms, ENLIST_MS), NODE)
 

@@ -11,7 +11,11 @@ import pytest
 from raftmq.client import Client
 from raftmq.client.types import ConsumedRecord
 from raftmq.errors import StaleMember, UnknownTopic
+from raftmq.consumer_groups.types import TopicPartition
+from raftmq.errors import UnknownTopic
+from raftmq.ids import PartitionId
 from raftmq.sim import Cluster
+from raftmq.v1 import types_pb2
 
 OLD, NEW = 10, 5
 
@@ -110,3 +114,15 @@ def test_a_record_of_the_deleted_topic_cannot_be_committed() -> None:
         cluster.create_topic("orders", 1)
         cluster.run(place_orders(cluster.client(), 0, b"old", 1))
         cluster.run(commit_old_record(cluster.client()), limit_s=100)
+
+
+def test_a_transactional_batch_that_waited_while_its_topic_was_deleted_is_refused() -> None:
+    """The leader has looked up the topic before the batch waits for its turn, and enlists the partition afterwards."""
+    with Cluster(nodes=1) as cluster:
+        cluster.create_topic("orders")
+        (node,) = cluster._cluster.assemblies
+        partition = TopicPartition(node.view.topic("orders").topic_id, PartitionId(0))
+        cluster.run(make_anew(cluster.client()))
+        transaction = types_pb2.Transaction(id="till", producer_id=1)
+        with pytest.raises(UnknownTopic):
+            cluster.run(node.view.transactions.enlist(transaction, [partition], [], 1_000))
