@@ -10,9 +10,8 @@ import pytest
 
 from raftmq.client import Client
 from raftmq.client.types import ConsumedRecord
-from raftmq.errors import StaleMember, UnknownTopic
 from raftmq.consumer_groups.types import TopicPartition
-from raftmq.errors import UnknownTopic
+from raftmq.errors import StaleMember, UnknownTopic
 from raftmq.ids import PartitionId
 from raftmq.sim import Cluster
 from raftmq.v1 import types_pb2

@@ -50,12 +50,12 @@ class TokenWorker:
         context = self._context
         request = queue_pb2.ReceiveRequest(max_messages=4, max_wait=to_duration(WAIT_MS), fill=True)
         while True:
+            asked, messages = context.now(), []
             with context.tolerating_errors():
-                asked = context.now()
-                answer = await self._call(SimChannel.queue.Receive, request, WAIT_MS)
-                await asyncio.gather(*[self._handle(wire, asked) for wire in answer.messages])
-                continue
-            await asyncio.sleep(RETRY_PAUSE_S)
+                messages = (await self._call(SimChannel.queue.Receive, request, WAIT_MS)).messages
+            await asyncio.gather(*[self._handle(wire, asked) for wire in messages])
+            if not messages:
+                await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _handle(self, wire: queue_pb2.QueueMessage, asked: int) -> None:
         context, rng = self._context, self._task.rng

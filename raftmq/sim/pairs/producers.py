@@ -79,7 +79,8 @@ class Writer:
             write = context.journal.write(context.now(), key, is_tombstone=is_tombstone)
             with context.tolerating_errors():
                 async with self.producer() as producer:
-                    await (await self.send(producer, write, partition))
+                    await asyncio.wait([await self.send(producer, write, partition)])
+            if write.outcome is Outcome.OK:
                 return
             await asyncio.sleep(0.1)
 
