@@ -455,14 +455,15 @@ def oldest_record(store: Store, generation: Generation, begin: Offset) -> Offset
 
 def expired_before(store: Store, generation: Generation, until_ms: int, spare: int, begin: Offset) -> Offset:
     """Where the log may begin so that no record of the base is left that was appended at `until_ms` or earlier, and
-    `spare` bytes more are free. 0: all of them may stay. No record lies before `begin`. Raises StorageError."""
+    up to `spare` bytes are freed in all. 0: all of them may stay. No record lies before `begin`. Raises
+    StorageError."""
     start = Offset(0)
     for count, (key, value) in enumerate(store.held(generation, record_key(begin), KEY)):
         try:
             is_old = decode_kept(value).wall_ms <= until_ms
         except CorruptBase as error:
             raise StorageError(f"generation {generation}: {error}") from error
-        if not (is_old or spare > 0) or count == EXPIRED_MAX:
+        if not (is_old or spare >= len(value)) or count == EXPIRED_MAX:
             break
         spare -= len(value)
         start = Offset(key_offset(key) + 1)
