@@ -93,7 +93,7 @@ $(TOXIPROXY):
 		GOBIN=$$PWD/.tools/bin .tools/go/bin/go install $(TOXIPROXY_SERVER); }
 	@mv .tools/bin/server $@
 
-WEB := raftmq/console/web
+WEB := raftmq/server/console/web
 WEB_STAMP := $(WEB)/node_modules/.package-lock.json
 
 $(WEB_STAMP): $(WEB)/package-lock.json

@@ -11,7 +11,7 @@ need no gRPC to be imported.
 
 from typing import TYPE_CHECKING
 
-from raftmq import errors
+from raftmq import _aliases, errors
 from raftmq.errors import *  # noqa: F403  every error has its short name here
 from raftmq.errors import Outcome, RaftmqError
 
@@ -51,6 +51,8 @@ else:
 
 
 from raftmq.version import __version__
+
+_aliases.install()
 
 __all__ = [
     "Acks",

@@ -18,6 +18,8 @@ from tests.forking import Forks, forked_commands
 if TYPE_CHECKING:
     from tests.integration.clusters import Spare
 
+pytest.register_assert_rewrite("tests.support")
+
 # Tests start hundreds of processes. Where Python may write no bytecode beside the source, it keeps some here: a node
 # that compiles all of it anew takes twice as long to start.
 if os.environ.pop("PYTHONDONTWRITEBYTECODE", ""):

@@ -12,18 +12,18 @@ from collections.abc import Callable, Iterable, Mapping
 from enum import Enum
 from typing import Any, TypeVar
 
-from raftmq.consumer_groups.group import ConsumerGroup
-from raftmq.consumer_groups.machine import GroupsMachine
-from raftmq.consumer_groups.pending import PendingOffsets
-from raftmq.machines import LogMachine
-from raftmq.partition.machine import PartitionMachine
-from raftmq.partition.queues.index import Dispatch, Line, OffsetsByHash, Schedule
-from raftmq.partition.queues.leases import Leases
-from raftmq.partition.queues.machine import Queues
-from raftmq.partition.queues.offset_set import OffsetSet
-from raftmq.partition.queues.records import Column, Held, Parked, ProcessedKeys, Records
-from raftmq.ports import StateKind
-from raftmq.transactions.machine import TransactionsMachine
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.pending import PendingOffsets
+from raftmq.core.machines import LogMachine
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.queues.index import Dispatch, Line, OffsetsByHash, Schedule
+from raftmq.core.partition.queues.leases import Leases
+from raftmq.core.partition.queues.machine import Queues
+from raftmq.core.partition.queues.offset_set import OffsetSet
+from raftmq.core.partition.queues.records import Column, Held, Parked, ProcessedKeys, Records
+from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.node.interfaces import StateKind
 
 Machine = TypeVar("Machine", bound=LogMachine)
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from grpc import aio
 
-from raftmq import status
+from raftmq.common import grpc_status
 from raftmq.errors import RaftmqError
 
 
 def error_of(error: aio.AioRpcError) -> RaftmqError:
     """The raftmq error in a gRPC error."""
-    return status.decode(error.code().name, error.details() or "", error.trailing_metadata() or ())
+    return grpc_status.decode(error.code().name, error.details() or "", error.trailing_metadata() or ())

@@ -24,9 +24,14 @@ from pathlib import Path
 from typing import Any
 
 LOADED_LATER = (
-    "raftmq.amqp.port", "raftmq.console.pages", "raftmq.kafka.port", "raftmq.observe.pages", "raftmq.sqs.port",
-    "raftmq.client.blocking", "tenacity",
-)  # fmt: skip
+    "raftmq.protocols.amqp.listener",
+    "raftmq.server.console.pages",
+    "raftmq.protocols.kafka.port",
+    "raftmq.server.observe.pages",
+    "raftmq.protocols.sqs.handler",
+    "raftmq.client.blocking",
+    "tenacity",
+)
 LOADED_ANEW = ("raftmq.cli.output", "typer.rich_utils")
 """They look at the terminal and the environment when they are imported."""
 MESSAGE_BYTES_MAX = 1 << 20
@@ -34,12 +39,12 @@ _exit_codes: list[object] = []
 
 
 def load() -> None:
-    import raftmq.cli
+    import raftmq.cli.commands
     from raftmq.cli.serving import load_node
 
     gc.disable()
     load_node()
-    commands = [module.name for module in pkgutil.iter_modules(raftmq.cli.__path__, "raftmq.cli.")]
+    commands = [module.name for module in pkgutil.iter_modules(raftmq.cli.commands.__path__, "raftmq.cli.commands.")]
     for name in (*LOADED_LATER, *LOADED_ANEW, *(name for name in commands if not name.endswith((".sim", ".chaos")))):
         importlib.import_module(name)
     gc.freeze()

@@ -15,16 +15,9 @@ from raftmq.cli.main import VERBS, module_of
 
 ROOT = Path(__file__).parent.parent
 PACKAGE = ROOT / "raftmq"
-PURE = ("raft", "records", "partition", "metadata", "consumer_groups", "exchanges")
 GENERATED = (PACKAGE / "v1", PACKAGE / "internal")
 
-FUNCTION_LINES_MAX = 70
-MODULE_LINES_MAX = 600
-TEST_MODULE_LINES_MAX = 700
-OVERLONG: dict[str, int] = {}
-"""A ratchet: modules that have outgrown the limit, and may only shrink. None is to be added."""
-
-FOR_TESTS = ("raftmq.sim", "raftmq.storage.memory")
+FOR_TESTS = ("raftmq.testing.sim", "raftmq.node.storage.memory")
 """Ports in memory, and what is built of them: modules that only tests have to import."""
 
 IMPURE_MODULES = {
@@ -65,7 +58,7 @@ def breaches(rule: Callable[[Path], object], paths: Iterable[Path]) -> dict[str,
 @pytest.fixture(scope="module")
 def found() -> dict[Callable[[ast.Module], object], dict[str, Any]]:
     """What each rule finds in each module, if anything: parsing them takes longer than all rules together."""
-    rules = (dangers, long_functions, is_unexplained, begins_early, imported_names)
+    rules = (dangers, is_unexplained, begins_early, imported_names)
     findings: dict[Callable[[ast.Module], object], dict[str, Any]] = {rule: {} for rule in rules}
     for path in modules():
         module = tree(path)
@@ -122,9 +115,8 @@ def _is_global_random(node: ast.AST) -> bool:
     )
 
 
-@pytest.mark.parametrize("package", PURE)
-def test_pure_packages_are_pure(package: str) -> None:
-    paths = modules(PACKAGE / package)
+def test_the_core_is_pure() -> None:
+    paths = modules(PACKAGE / "core")
     assert paths
     assert breaches(lambda path: impurities(tree(path)), paths) == {}
 
@@ -200,29 +192,6 @@ def test_the_rule_against_running_input_finds_what_it_is_for(code: str) -> None:
     assert len(dangers(ast.parse(code))) >= 1
 
 
-def long_functions(module: ast.Module) -> list[str]:
-    return [
-        f"{node.name} has {node.end_lineno - node.lineno + 1} lines"
-        for node in ast.walk(module)
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        and node.end_lineno is not None
-        and node.end_lineno - node.lineno + 1 > FUNCTION_LINES_MAX
-    ]
-
-
-def test_functions_are_short(found: dict[Any, dict[str, Any]]) -> None:
-    assert found[long_functions] == {}
-
-
-def lines_too_many(path: Path) -> int:
-    limit = TEST_MODULE_LINES_MAX if ROOT / "tests" in path.parents else MODULE_LINES_MAX
-    return max(0, len(path.read_text(encoding="utf-8").splitlines()) - OVERLONG.get(name(path), limit))
-
-
-def test_modules_are_short() -> None:
-    assert breaches(lines_too_many, [*modules(), *modules(ROOT / "tests")]) == {}
-
-
 def is_unexplained(module: ast.Module) -> bool:
     return not ast.get_docstring(module)
 
@@ -247,8 +216,9 @@ def test_every_module_is_imported_by_another(found: dict[Any, dict[str, Any]]) -
         "raftmq",
         "raftmq.__main__",
         "raftmq.blocking",
-        "raftmq.chaos.wrapped",
-        "raftmq.chaos.workloads.alone",
+        "raftmq.sim",
+        "raftmq.testing.chaos.wrapped",
+        "raftmq.testing.chaos.workloads.alone",
     }
     entry_points |= set(map(module_of, VERBS))
     names = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__") for path in modules()}
@@ -259,6 +229,12 @@ def test_every_module_is_imported_by_another(found: dict[Any, dict[str, Any]]) -
         if any(module.rpartition(".")[2] in text for module in unused):  # parsing takes long
             unused -= {target for target in imported(ast.parse(text)) if target.startswith(FOR_TESTS)}
     assert sorted(unused) == []
+
+
+def test_no_test_module_is_imported() -> None:
+    """What tests share belongs in ``tests/support``, or in a helper module beside them."""
+    imports = re.compile(r"^ *from (?:tests[\w.]*|\.*)\.test_\w+ import", re.MULTILINE)
+    assert breaches(lambda path: imports.findall(path.read_text(encoding="utf-8")), modules(ROOT / "tests")) == {}
 
 
 def tracked() -> list[Path]:

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from raftmq import config
+from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, ConfigError
-from raftmq.ids import NodeId
 
 NODES = """
 cluster: test

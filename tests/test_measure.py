@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftmq.measure import SECONDS, Histogram
+from raftmq.common.histogram import SECONDS, Histogram
 
 
 @settings(max_examples=50)

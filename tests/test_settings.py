@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftmq.common.schema import AGE_MAX_MS, Kind, Schema, Setting
 from raftmq.errors import InvalidArgument
 from raftmq.internal.v1 import storage_pb2
-from raftmq.schema import AGE_MAX_MS, Kind, Schema, Setting
 from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, QueueSettings, TopicSettings
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2
 

@@ -9,12 +9,12 @@ from contextlib import suppress
 from decimal import Decimal
 from typing import Any
 
-from raftmq.amqp import fields
-from raftmq.amqp.declarations import GROUP, Declared, from_label, own_name, printable
-from raftmq.amqp.envelopes import Envelope
-from raftmq.amqp.records import ENVELOPE
-from raftmq.amqp.refusals import Refusal
 from raftmq.client import Client
+from raftmq.protocols.amqp import fields
+from raftmq.protocols.amqp.declarations import GROUP, Declared, from_label, own_name, printable
+from raftmq.protocols.amqp.envelopes import Envelope
+from raftmq.protocols.amqp.errors import Refusal
+from raftmq.protocols.amqp.records import ENVELOPE
 
 _NUMBERS = ("delivery_mode", "priority", "timestamp")
 

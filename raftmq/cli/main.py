@@ -57,7 +57,7 @@ _MODULES = {
     "up": "nodes", "down": "nodes", "request": "publish", "demo": "demo.command", "bench": "bench.command",
     "rabbitmq": "rabbitmq.command",
 }  # fmt: skip
-"""Of ``raftmq.cli``, by verb, where their name is not the verb's."""
+"""The modules of ``raftmq.cli.commands`` that are not named after their verb."""
 
 COMPLETING = "_RAFTMQ_COMPLETE"
 """Set by shells that ask how a line may go on."""
@@ -65,7 +65,7 @@ COMPLETING = "_RAFTMQ_COMPLETE"
 
 def module_of(verb: str) -> str:
     """The module has a group of commands as ``app``, or a function named as the verb."""
-    return f"raftmq.cli.{_MODULES.get(verb, verb)}"
+    return f"raftmq.cli.commands.{_MODULES.get(verb, verb)}"
 
 
 def build(verbs: Iterable[str] = tuple(VERBS)) -> typer.Typer:

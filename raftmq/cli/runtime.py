@@ -24,10 +24,10 @@ import raftmq
 import raftmq.config
 from raftmq.cli import exits, output
 from raftmq.cli.exits import CommandError, ExitCode, explain_unknown_name
+from raftmq.common.tls.diagnosis import speaks_tls
 from raftmq.config import BOOTSTRAP_VARIABLE, CONFIG_VARIABLE, Address, ConfigError
 from raftmq.config.source import DEFAULT_CONFIG as DEFAULT_CONFIG
 from raftmq.errors import DeadlineExceeded, QueueFull, RaftmqError, Unavailable
-from raftmq.tls.diagnosis import speaks_tls
 
 if TYPE_CHECKING:
     from raftmq.client import Client

@@ -43,15 +43,15 @@ def load_node() -> None:
     finally:
         for name in hidden:
             del sys.modules[name]
-    import_module("raftmq.server")
+    import_module("raftmq.server.main")
     import_module("raftmq.config.reading")
 
 
 def run(node: int, config: Path) -> int:
     """Run a node until it is told to stop, and return the exit status."""
     load_node()
-    from raftmq import server
     from raftmq.config import load
+    from raftmq.server import main as server
 
     try:
         cluster = load(config)

@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from raftmq.cli import output
-from raftmq.schema import Kind, Schema, Setting, SettingsT, Value
+from raftmq.common.schema import Kind, Schema, Setting, SettingsT, Value
 from raftmq.settings import TOPIC_SETTINGS
 
 TOPIC_OPTIONS = {setting.name: setting.name for setting in TOPIC_SETTINGS} | {"min_in_sync_replicas": "min_in_sync"}

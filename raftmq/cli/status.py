@@ -10,7 +10,7 @@ from rich.markup import escape
 from rich.text import Text
 
 from raftmq.cli import output
-from raftmq.cli.operations import held_back
+from raftmq.cli.commands.operations import held_back
 from raftmq.client.types import (
     ClusterNodeDescription,
     ClusterVersion,
@@ -18,13 +18,13 @@ from raftmq.client.types import (
     ReplicaDescription,
     TopicDescription,
 )
-from raftmq.survey.encryption import missing_rules, progress
-from raftmq.survey.health import Health as Health
-from raftmq.survey.health import Level as Level
-from raftmq.survey.health import Snapshot as Snapshot
-from raftmq.survey.health import health as health
-from raftmq.survey.health import numbers, openness
-from raftmq.survey.health import unready as unready
+from raftmq.common.health.encryption import missing_rules, progress
+from raftmq.common.health.health import Health as Health
+from raftmq.common.health.health import Level as Level
+from raftmq.common.health.health import Snapshot as Snapshot
+from raftmq.common.health.health import health as health
+from raftmq.common.health.health import numbers, openness
+from raftmq.common.health.health import unready as unready
 
 _NEW_CLUSTER = 1
 """As in ``metadata.features``, which commands do not import: it needs the server."""

@@ -30,13 +30,13 @@ import grpc.aio
 
 from raftmq.cli import listeners
 from raftmq.cli.exits import CommandError, explain
-from raftmq.client.login import Metadata, by_certificate
+from raftmq.client._net.login import Metadata, by_certificate
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import NodeId
+from raftmq.common.tls.node import PLAIN_TEXT, NodeTls, Security, read_files
+from raftmq.common.tls.pem import CertificateError
 from raftmq.config import ClusterConfig, NodeConfig, dump
 from raftmq.errors import RaftmqError, Unauthenticated
-from raftmq.frozen import frozen
-from raftmq.ids import NodeId
-from raftmq.tls.node import PLAIN_TEXT, NodeTls, Security, read_files
-from raftmq.tls.pem import CertificateError
 from raftmq.v1 import access_pb2_grpc, broker_pb2, broker_pb2_grpc
 
 STOP_MARGIN_MS = 10_000

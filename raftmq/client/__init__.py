@@ -16,10 +16,10 @@ depends on the protocol, the record format and the errors, and on no code of the
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from raftmq.client._net.connection import AddressMap
 from raftmq.client.access_rules import AccessKey, AccessRule, AccessRules
 from raftmq.client.admin import NewTopic
 from raftmq.client.client import Client, connect
-from raftmq.client.connection import AddressMap
 from raftmq.client.consumer import Consumer
 from raftmq.client.exchanges import (
     BindingDescription,
@@ -65,7 +65,7 @@ from raftmq.client.types import (
     ServerDescription,
     TopicDescription,
 )
-from raftmq.tls import Tls
+from raftmq.common.tls import Tls
 
 if TYPE_CHECKING:
     from raftmq.client import blocking

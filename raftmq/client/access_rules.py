@@ -7,12 +7,21 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from raftmq.access import roles
-from raftmq.access.roles import Role
-from raftmq.access.rules import Operation, Resource, Rule, names, rights, rule_from_proto, rule_to_proto, with_rules
-from raftmq.access.scram import make_verifiers
-from raftmq.client.convert import checked
-from raftmq.client.router import DEFAULT_TIMEOUT_MS, ClientPart, Select
+from raftmq.client._net.convert import checked
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, Select
+from raftmq.common.auth import roles
+from raftmq.common.auth.roles import Role
+from raftmq.common.auth.rules import (
+    Operation,
+    Resource,
+    Rule,
+    names,
+    rights,
+    rule_from_proto,
+    rule_to_proto,
+    with_rules,
+)
+from raftmq.common.auth.scram import make_verifiers
 from raftmq.errors import AlreadyExists, InvalidArgument
 from raftmq.v1 import access_pb2, rules_pb2
 

@@ -7,16 +7,16 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypedDict, Unpack
 
-from raftmq import status
-from raftmq.client import convert
+from raftmq.client._net import convert
+from raftmq.client._net.convert import checked, to_duration, unknown_option
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS
 from raftmq.client.access_rules import RuleAdmin
-from raftmq.client.convert import checked, to_duration, unknown_option
 from raftmq.client.queue_admin import settings_to_proto
 from raftmq.client.retry import may_retry_read
-from raftmq.client.router import DEFAULT_TIMEOUT_MS
 from raftmq.client.types import ProducerDescription, QuotaDescription, TopicDescription
+from raftmq.common import grpc_status
+from raftmq.common.schema import Value
 from raftmq.errors import AlreadyExists, ClusterTooOld, InvalidArgument, Outcome
-from raftmq.schema import Value
 from raftmq.settings import TOPIC_SETTINGS, CleanupPolicy, OverflowPolicy, QueueSettings
 from raftmq.v1 import admin_pb2, broker_pb2
 
@@ -176,7 +176,7 @@ class Admin(RuleAdmin):
         await self._router.refresh_quietly()
         found: list[TopicDescription] = []
         for topic, result in zip(wanted, results, strict=True):
-            error = status.from_message(result.error) if result.HasField("error") else None
+            error = grpc_status.from_message(result.error) if result.HasField("error") else None
             if error is not None and not (exist_ok and isinstance(error, AlreadyExists)):
                 error.metadata["topic"] = topic.name
                 raise error

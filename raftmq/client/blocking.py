@@ -36,22 +36,22 @@ from typing import (
     overload,
 )
 
-from raftmq.client.blocking_parts import BlockingMessage, Facade, WaitingParts, named, waited
-from raftmq.client.blocking_parts import Inner as Inner  # a name of former versions
-from raftmq.client.blocking_table import BlockingTable, WithTables
-from raftmq.client.blocking_transactions import BlockingTransaction
+from raftmq.client._blocking.parts import BlockingMessage, Facade, WaitingParts, named, waited
+from raftmq.client._blocking.parts import Inner as Inner  # a name of former versions
+from raftmq.client._blocking.table import BlockingTable, WithTables
+from raftmq.client._blocking.transactions import BlockingTransaction
+from raftmq.client._consume.commits import RebalanceCallback
+from raftmq.client._consume.membership import Partition
+from raftmq.client._net.convert import in_range
+from raftmq.client._net.event_loop import LoopThread, Waited, refuse_after_fork
+from raftmq.client._net.functions import is_async
+from raftmq.client._produce.deliveries import Deliveries
+from raftmq.client._produce.deliveries import DeliveryCallback as DeliveryCallback
 from raftmq.client.client import Client
 from raftmq.client.client import connect as connect_async
-from raftmq.client.commits import RebalanceCallback
 from raftmq.client.consumer import Consumer, Start, Until
-from raftmq.client.convert import in_range
-from raftmq.client.deliveries import Deliveries
-from raftmq.client.deliveries import DeliveryCallback as DeliveryCallback
-from raftmq.client.event_loop import LoopThread, Waited, refuse_after_fork
-from raftmq.client.functions import is_async
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.groups import GroupOptions as _GroupOptions
-from raftmq.client.membership import Partition
 from raftmq.client.producer import Producer
 from raftmq.client.queue import AckReceipt, QueueWorker
 from raftmq.client.queue import QueueMessage as QueueMessage  # programs import it from here, too

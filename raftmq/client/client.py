@@ -9,19 +9,22 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, Self, Unpack, overload
 
+from raftmq.client._consume.fetcher import FetchSettings
+from raftmq.client._net.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
+from raftmq.client._net.convert import in_range
+from raftmq.client._net.functions import is_async
+from raftmq.client._net.login import Secret, session_of
+from raftmq.client._net.router import MetadataCache, Router
+from raftmq.client._produce.accumulator import ProducerSettings
+from raftmq.client._produce.records import check_acks
+from raftmq.client._produce.transaction_user import TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, TransactionSettings, TransactionUser
+from raftmq.client._queue.key_runs import KEY_RUN_MAX
 from raftmq.client.access_rules import Users
-from raftmq.client.accumulator import ProducerSettings
 from raftmq.client.admin import Admin
 from raftmq.client.cluster import Backups, Cluster
-from raftmq.client.connection import AddressMap, ConnectionPool, NodeChannel, parse_addresses
 from raftmq.client.consumer import Consumer, Start, Until, check_place, list_offsets
-from raftmq.client.convert import in_range
-from raftmq.client.fetcher import FetchSettings
-from raftmq.client.functions import is_async
 from raftmq.client.group_consumer import GroupConsumer
 from raftmq.client.groups import GroupOptions, Groups, group_consumer
-from raftmq.client.key_runs import KEY_RUN_MAX
-from raftmq.client.login import Secret, session_of
 from raftmq.client.monitoring import Monitoring
 from raftmq.client.plans import Plans
 from raftmq.client.producer import Producer
@@ -29,20 +32,17 @@ from raftmq.client.publishing import PublishingClient
 from raftmq.client.queue import QueueWorker, WorkerSettings
 from raftmq.client.queue_admin import Queues
 from raftmq.client.queue_message import LEASE_MS_MAX, LEASE_MS_MIN
-from raftmq.client.records import check_acks
 from raftmq.client.retry import RetryPolicy, may_retry_read
-from raftmq.client.router import MetadataCache, Router
 from raftmq.client.table import K, Table, TableOptions, V
 from raftmq.client.tracing import traced
 from raftmq.client.transaction_admin import Transactions
-from raftmq.client.transaction_user import TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, TransactionSettings, TransactionUser
 from raftmq.client.transactions import Transaction
 from raftmq.client.types import Acks, Compression, Isolation, PartitionOffsets
+from raftmq.common.tls import Tls
 from raftmq.errors import InvalidArgument, RaftmqError, TlsFailed, Unavailable, WrongPort
-from raftmq.tls import Tls
 
 if TYPE_CHECKING:
-    from raftmq.tls.client import Credentials
+    from raftmq.common.tls.client import Credentials
 
 DEFAULT_IN_FLIGHT = 8
 MAX_IN_FLIGHT = 64
@@ -448,8 +448,8 @@ def _joined(addresses: Sequence[str]) -> str:
 
 def _credentials(tls: str | os.PathLike[str] | Tls) -> Credentials:
     # Imported only here: the library that reads certificates is slow to import.
-    from raftmq.tls.client import Credentials
-    from raftmq.tls.pem import CertificateError
+    from raftmq.common.tls.client import Credentials
+    from raftmq.common.tls.pem import CertificateError
 
     try:
         return Credentials(tls)

@@ -8,12 +8,12 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
 
-from raftmq.client import convert
-from raftmq.client.connection import NodeChannel
-from raftmq.client.convert import checked
-from raftmq.client.functions import call
+from raftmq.client._net import convert
+from raftmq.client._net.connection import NodeChannel
+from raftmq.client._net.convert import checked
+from raftmq.client._net.functions import call
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, MetadataCache
 from raftmq.client.retry import may_retry_read, may_retry_write
-from raftmq.client.router import DEFAULT_TIMEOUT_MS, ClientPart, MetadataCache
 from raftmq.client.types import (
     ClusterDescription,
     ClusterVersion,
@@ -22,10 +22,10 @@ from raftmq.client.types import (
     ReplicaDescription,
     ServerDescription,
 )
+from raftmq.common.health.joining import Survey as Survey
+from raftmq.common.health.joining import joined as joined
+from raftmq.common.health.joining import newest
 from raftmq.errors import DataLoss, DeadlineExceeded, Outcome, RaftmqError, Unavailable
-from raftmq.survey.joining import Survey as Survey
-from raftmq.survey.joining import joined as joined
-from raftmq.survey.joining import newest
 from raftmq.v1 import backup_pb2, broker_pb2, cluster_pb2
 
 RECOVERY_TIMEOUT_MS = 30_000

@@ -8,12 +8,12 @@ from contextlib import AbstractContextManager
 from datetime import datetime
 from typing import Literal, Self
 
-from raftmq.client import convert
-from raftmq.client.convert import checked, partitions_of, to_timestamp
-from raftmq.client.event_loop import Batches, Opened
-from raftmq.client.fetcher import FetchedBatch, FetchSettings, PartitionFetcher, stop
+from raftmq.client._consume.fetcher import FetchedBatch, FetchSettings, PartitionFetcher, stop
+from raftmq.client._net import convert
+from raftmq.client._net.convert import checked, partitions_of, to_timestamp
+from raftmq.client._net.event_loop import Batches, Opened
+from raftmq.client._net.router import Router
 from raftmq.client.retry import may_retry_read
-from raftmq.client.router import Router
 from raftmq.client.tracing import processing
 from raftmq.client.types import ConsumedBatch, ConsumedRecord, PartitionOffsets, TopicDescription
 from raftmq.errors import InternalError, InvalidArgument, Unimplemented, UnknownPartition, UnknownTopic

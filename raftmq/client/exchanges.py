@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, cast, get_args
 
-from raftmq.client.convert import checked
-from raftmq.client.router import DEFAULT_TIMEOUT_MS, ClientPart, Select
+from raftmq.client._net.convert import checked
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart, Select
 from raftmq.client.types import BatchReceipt, Headers
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.v1 import exchanges_pb2, types_pb2

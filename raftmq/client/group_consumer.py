@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Self
 
-from raftmq.client.commits import (
+from raftmq.client._consume.commits import (
     CommitMetadata,
     Commits,
     Ends,
@@ -35,11 +35,11 @@ from raftmq.client.commits import (
     starting_offsets,
     topic_ids_of,
 )
-from raftmq.client.consumed import Consumed
-from raftmq.client.event_loop import Batches, Opened
-from raftmq.client.fetcher import FetchSettings, PartitionFetcher, stop
-from raftmq.client.membership import Assignment, CoordinatorCalls, MemberSettings, Membership, Partition
-from raftmq.client.router import Router
+from raftmq.client._consume.consumed import Consumed
+from raftmq.client._consume.fetcher import FetchSettings, PartitionFetcher, stop
+from raftmq.client._consume.membership import Assignment, CoordinatorCalls, MemberSettings, Membership, Partition
+from raftmq.client._net.event_loop import Batches, Opened
+from raftmq.client._net.router import Router
 from raftmq.client.tracing import processing
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
 from raftmq.errors import (

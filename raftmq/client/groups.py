@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Literal, TypedDict, Unpack, get_args
 
-from raftmq.client.commits import (
+from raftmq.client._consume.commits import (
     CommitMetadata,
     CommitMode,
     GroupSettings,
@@ -19,12 +19,12 @@ from raftmq.client.commits import (
     commit_outside,
     raise_first,
 )
-from raftmq.client.convert import checked, in_range, to_timestamp, unknown_option
-from raftmq.client.fetcher import FetchSettings
+from raftmq.client._consume.fetcher import FetchSettings
+from raftmq.client._consume.membership import CoordinatorCalls, MemberSettings, Partition
+from raftmq.client._net.convert import checked, in_range, to_timestamp, unknown_option
+from raftmq.client._net.router import ClientPart, Router, Select
 from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.membership import CoordinatorCalls, MemberSettings, Partition
 from raftmq.client.retry import OutcomeTracker, may_retry_read, may_retry_write
-from raftmq.client.router import ClientPart, Router, Select
 from raftmq.client.tracing import traced
 from raftmq.client.types import Isolation
 from raftmq.errors import InvalidArgument, UnknownGroup

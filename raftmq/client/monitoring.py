@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from raftmq.client.convert import checked
-from raftmq.client.router import ClientPart
+from raftmq.client._net.convert import checked
+from raftmq.client._net.router import ClientPart
 from raftmq.client.types import ConsumedRecord
 from raftmq.v1 import monitoring_pb2
 

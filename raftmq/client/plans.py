@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from raftmq.client.convert import checked
-from raftmq.client.router import ClientPart
+from raftmq.client._net.convert import checked
+from raftmq.client._net.router import ClientPart
 from raftmq.v1 import plans_pb2
 
 TIMEOUT_MS = 60_000

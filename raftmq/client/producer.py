@@ -7,16 +7,22 @@ from collections.abc import Coroutine, Sequence
 from dataclasses import replace
 from typing import Any, Self
 
-from raftmq.client.accumulator import BATCH_HEADER_BYTES, BufferBudget, EncodedRecords, ProducerBatch, ProducerSettings
-from raftmq.client.convert import checked
-from raftmq.client.event_loop import Opened
-from raftmq.client.records import RECORD_BYTES, check_are_records, encode, encode_batch
-from raftmq.client.router import Router
-from raftmq.client.sender import Identities, PartitionSender, ProducerIdManager
+from raftmq.client._net.convert import checked
+from raftmq.client._net.event_loop import Opened
+from raftmq.client._net.router import Router
+from raftmq.client._produce.accumulator import (
+    BATCH_HEADER_BYTES,
+    BufferBudget,
+    EncodedRecords,
+    ProducerBatch,
+    ProducerSettings,
+)
+from raftmq.client._produce.records import RECORD_BYTES, check_are_records, encode, encode_batch
+from raftmq.client._produce.sender import Identities, PartitionSender, ProducerIdManager
 from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt, TopicDescription
+from raftmq.core.records.batch import partition_for_key
+from raftmq.core.records.wire import encode_headers, encode_with_headers, encoded_size
 from raftmq.errors import InvalidArgument, KeyRequired, MessageTooLarge, Overloaded, UnknownPartition
-from raftmq.records.batch import partition_for_key
-from raftmq.records.wire import encode_headers, encode_with_headers, encoded_size
 from raftmq.v1 import broker_pb2
 
 

@@ -19,18 +19,18 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Protocol, Self
 from uuid import uuid4
 
-from raftmq import status
-from raftmq.client import convert
+from raftmq.client._consume.fetcher import FetchSettings
+from raftmq.client._net import convert
+from raftmq.client._net.convert import checked
+from raftmq.client._net.event_loop import Opened
+from raftmq.client._net.router import Reply, Router, Select
+from raftmq.client._produce.records import check_acks, to_record
 from raftmq.client.consumer import Consumer
-from raftmq.client.convert import checked
-from raftmq.client.event_loop import Opened
 from raftmq.client.exchanges import Exchanges, Published, TopicReceipt, wire_headers
-from raftmq.client.fetcher import FetchSettings
-from raftmq.client.records import check_acks, to_record
 from raftmq.client.retry import Result, may_retry_read
-from raftmq.client.router import Reply, Router, Select
 from raftmq.client.tracing import sending, with_context
 from raftmq.client.types import Acks, BatchReceipt, ConsumedRecord, Headers, NewRecord
+from raftmq.common import grpc_status
 from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError, Unavailable
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
 
@@ -140,7 +140,7 @@ class _Publish:
         receipts = tuple(self._attempts.receipt(part.receipt) for part in result.partitions if part.HasField("receipt"))
         if not result.HasField("error"):
             return TopicReceipt(result.topic, receipts, None)
-        error = status.from_message(result.error)
+        error = grpc_status.from_message(result.error)
         earlier = None if before is None else before.error
         if error.outcome is Outcome.NOT_APPLIED and earlier is not None and earlier.outcome is not error.outcome:
             error.outcome = Outcome.UNKNOWN  # an earlier attempt may have been applied
@@ -468,7 +468,7 @@ def _receipts(answer: broker_pb2.ProduceResponse) -> list[types_pb2.Receipt]:
         return [answer.receipt]
     for result in answer.results:
         if result.HasField("error"):
-            error = status.from_message(result.error)
+            error = grpc_status.from_message(result.error)
             error.outcome = Outcome.UNKNOWN  # of the whole call: other partitions have their records
             raise error
     return [result.receipt for result in answer.results]

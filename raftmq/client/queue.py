@@ -10,20 +10,20 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Self
 
-from raftmq.client.convert import in_range, partitions_of
+from raftmq.client._net.convert import in_range, partitions_of
+from raftmq.client._net.event_loop import Opened
+from raftmq.client._net.router import Router
+from raftmq.client._queue.handling import AsyncHandle, MessageHandler
+from raftmq.client._queue.key_runs import KeyRun, first_of_keys
+from raftmq.client._queue.leases import Delivery, Leases
+from raftmq.client._queue.settling import AckReceipt as AckReceipt
+from raftmq.client._queue.settling import SettleAnswer, Settler
 from raftmq.client.demand import Demand
-from raftmq.client.event_loop import Opened
-from raftmq.client.handling import AsyncHandle, MessageHandler
-from raftmq.client.key_runs import KeyRun, first_of_keys
-from raftmq.client.leases import Delivery, Leases
 from raftmq.client.queue_message import QueueMessage as QueueMessage
 from raftmq.client.queue_message import ack_and_publish
 from raftmq.client.receiving import ReceiveCalls, may_ask_again
 from raftmq.client.receiving import WorkerSettings as WorkerSettings
 from raftmq.client.retry import past_quotas
-from raftmq.client.router import Router
-from raftmq.client.settling import AckReceipt as AckReceipt
-from raftmq.client.settling import SettleAnswer, Settler
 from raftmq.client.types import Acks, NewRecord
 from raftmq.errors import InternalError, InvalidArgument, QueuePaused, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2

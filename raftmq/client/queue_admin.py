@@ -7,13 +7,13 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any, Literal, TypedDict, Unpack
 
-from raftmq import status
 from raftmq.client import receiving_once
-from raftmq.client.convert import checked, to_duration, to_timestamp, unknown_option
+from raftmq.client._net.convert import checked, to_duration, to_timestamp, unknown_option
+from raftmq.client._net.router import DEFAULT_TIMEOUT_MS, ClientPart
+from raftmq.client._queue.settling import SettleKind, SettleOptions, settle_request
 from raftmq.client.retry import may_retry_read
-from raftmq.client.router import DEFAULT_TIMEOUT_MS, ClientPart
-from raftmq.client.settling import SettleKind, SettleOptions, settle_request
 from raftmq.client.temporary_queues import TemporaryQueues
+from raftmq.common import grpc_status
 from raftmq.errors import InvalidArgument, RaftmqError, UnexpectedVersion, UnknownQueueGroup
 from raftmq.settings import QUEUE_GROUP_SETTINGS, OverflowPolicy
 from raftmq.settings import QueueSettings as QueueSettings
@@ -373,7 +373,7 @@ class Queues(ClientPart):
         return tuple(
             Redriven(
                 found.partition, found.matched, found.redriven, found.looping, found.remaining,
-                status.from_message(found.error) if found.HasField("error") else None,
+                grpc_status.from_message(found.error) if found.HasField("error") else None,
             )
             for found in sorted(answer.partitions, key=lambda found: found.partition)
         )  # fmt: skip
@@ -409,7 +409,7 @@ class Queues(ClientPart):
         return tuple(
             Dropped(
                 found.partition, found.matched, found.dropped,
-                status.from_message(found.error) if found.HasField("error") else None,
+                grpc_status.from_message(found.error) if found.HasField("error") else None,
             )
             for found in sorted(answer.partitions, key=lambda found: found.partition)
         )  # fmt: skip
@@ -478,7 +478,7 @@ class Queues(ClientPart):
         answer = await self._write(lambda node: node.queue.SeekGroup, request, timeout_ms)
         for sought in answer.partitions:
             if sought.HasField("error"):
-                raise status.from_message(sought.error)
+                raise grpc_status.from_message(sought.error)
         return {sought.partition: sought.offset for sought in sorted(answer.partitions, key=lambda it: it.partition)}
 
     async def resume(
@@ -490,7 +490,7 @@ class Queues(ClientPart):
         request = checked(queue_pb2.ResumeGroupRequest)(topic=topic, group=group, partitions=partitions)
         answer = await self._write(lambda node: node.queue.ResumeGroup, request, timeout_ms)
         for failure in answer.failures:
-            raise status.from_message(failure.error)
+            raise grpc_status.from_message(failure.error)
 
     async def cancel_scheduled(
         self,
@@ -515,7 +515,7 @@ class Queues(ClientPart):
 
 
 def _refused(answer: Any) -> dict[int, RaftmqError]:
-    return {failure.position: status.from_message(failure.error) for failure in answer.failures}
+    return {failure.position: grpc_status.from_message(failure.error) for failure in answer.failures}
 
 
 # -- to and from the wire ----------------------------------------------------------------------------------------------

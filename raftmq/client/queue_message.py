@@ -11,17 +11,17 @@ from functools import wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar
 
-from raftmq.client.event_loop import check_loop, is_cancelled
-from raftmq.client.leases import Delivery
-from raftmq.client.leases import Lease as Lease
-from raftmq.client.settling import AckReceipt, SettleKind, SettleResult
+from raftmq.client._net.event_loop import check_loop, is_cancelled
+from raftmq.client._queue.leases import Delivery
+from raftmq.client._queue.leases import Lease as Lease
+from raftmq.client._queue.settling import AckReceipt, SettleKind, SettleResult
 from raftmq.client.tracing import processing, sending, with_work
 from raftmq.client.types import Acks, BatchReceipt, NewRecord
 from raftmq.errors import InvalidArgument, LeaseExpired, Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
 
 if TYPE_CHECKING:
-    from raftmq.client.key_runs import KeyRun
+    from raftmq.client._queue.key_runs import KeyRun
     from raftmq.client.queue import QueueWorker
 
 LEASE_MS_MIN, LEASE_MS_MAX = 100, 12 * 3_600_000

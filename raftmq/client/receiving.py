@@ -10,11 +10,11 @@ from os import getpid
 from socket import gethostname
 from typing import TYPE_CHECKING
 
-from raftmq.client.connection import Load
-from raftmq.client.leases import Lease
+from raftmq.client._net.connection import Load
+from raftmq.client._net.router import Router
+from raftmq.client._queue.leases import Lease
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.retry import RetryCheck, may_retry_read
-from raftmq.client.router import Router
 from raftmq.errors import QueuePaused, RaftmqError, Unavailable, UnknownPartition
 from raftmq.v1 import queue_pb2
 

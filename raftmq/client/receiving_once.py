@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from raftmq.client.convert import checked, in_range, to_duration
+from raftmq.client._net.convert import checked, in_range, to_duration
+from raftmq.client._net.router import SHARES
 from raftmq.client.receiving import may_ask_again
-from raftmq.client.router import SHARES
 from raftmq.v1 import queue_pb2
 
 if TYPE_CHECKING:

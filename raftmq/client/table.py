@@ -16,11 +16,11 @@ from contextlib import suppress
 from typing import Any, Generic, Self, TypedDict, TypeVar
 from weakref import WeakSet
 
+from raftmq.client._consume.fetcher import FetchSettings
+from raftmq.client._net.functions import is_async
+from raftmq.client._net.router import Router
 from raftmq.client.consumer import Consumer, list_offsets
-from raftmq.client.fetcher import FetchSettings
-from raftmq.client.functions import is_async
 from raftmq.client.retry import may_retry_read
-from raftmq.client.router import Router
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
 from raftmq.errors import InternalError, InvalidArgument, RaftmqError, Unavailable
 

@@ -12,16 +12,16 @@ from functools import partial
 from time import time_ns
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftmq.client.commits import Owned
+from raftmq.client._consume.commits import Owned
+from raftmq.client._consume.fetcher import FetchedBatch, PartitionFetcher
+from raftmq.client._produce.records import RECORD_BYTES, check_are_records
+from raftmq.client._produce.transaction_user import TransactionProducer
+from raftmq.client._queue.handling import AsyncHandle
 from raftmq.client.consumer import Consumer
-from raftmq.client.fetcher import FetchedBatch, PartitionFetcher
 from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.handling import AsyncHandle
 from raftmq.client.producer import Producer
 from raftmq.client.queue import QueueMessage, QueueWorker
-from raftmq.client.records import RECORD_BYTES, check_are_records
 from raftmq.client.tracing import Tracing, about_record, find, joined, processing, with_headers
-from raftmq.client.transaction_user import TransactionProducer
 from raftmq.client.types import BatchReceipt, Headers, NewRecord, RecordReceipt
 from raftmq.errors import MessageTooLarge
 

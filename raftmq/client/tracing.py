@@ -18,8 +18,8 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from raftmq.client.types import ConsumedBatch, Headers, NewRecord
+from raftmq.core.records.batch import RECORD_HEADERS_MAX
 from raftmq.errors import RaftmqError
-from raftmq.records.batch import RECORD_HEADERS_MAX
 from raftmq.version import __version__
 
 if TYPE_CHECKING:

@@ -17,14 +17,14 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-from raftmq.client.commits import CommitMetadata, commit_outside, expect_offsets_of, offsets_of, raise_first
-from raftmq.client.event_loop import Opened
+from raftmq.client._consume.commits import CommitMetadata, commit_outside, expect_offsets_of, offsets_of, raise_first
+from raftmq.client._consume.membership import Partition
+from raftmq.client._net.event_loop import Opened
+from raftmq.client._produce.transaction_user import TransactionProducer, TransactionSettings, TransactionUser
+from raftmq.client._queue.settling import Settler
 from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.membership import Partition
 from raftmq.client.queue_message import QueueMessage, after_earlier_ones
 from raftmq.client.retry import with_outcome
-from raftmq.client.settling import Settler
-from raftmq.client.transaction_user import TransactionProducer, TransactionSettings, TransactionUser
 from raftmq.client.types import ConsumedRecord, Headers, RecordReceipt
 from raftmq.errors import FencedProducer, InvalidArgument, Outcome, RaftmqError, TransactionAborted
 from raftmq.v1 import types_pb2

@@ -13,22 +13,22 @@ from functools import lru_cache
 from itertools import repeat
 from typing import Any, NamedTuple, TypeVar, cast
 
-from raftmq.survey.types import ClusterDescription as ClusterDescription
-from raftmq.survey.types import ClusterNodeDescription as ClusterNodeDescription
-from raftmq.survey.types import ClusterVersion as ClusterVersion
-from raftmq.survey.types import NodeDescription as NodeDescription
-from raftmq.survey.types import NodeLink as NodeLink
-from raftmq.survey.types import NodeShare as NodeShare
-from raftmq.survey.types import NodeView as NodeView
-from raftmq.survey.types import OperationDescription as OperationDescription
-from raftmq.survey.types import OperationPlan as OperationPlan
-from raftmq.survey.types import PartitionDescription as PartitionDescription
-from raftmq.survey.types import PlannedMove as PlannedMove
-from raftmq.survey.types import ReplicaDescription as ReplicaDescription
-from raftmq.survey.types import Restraint as Restraint
-from raftmq.survey.types import ServerDescription as ServerDescription
-from raftmq.survey.types import TopicDescription as TopicDescription
-from raftmq.survey.types import VersionHold as VersionHold
+from raftmq.common.health.types import ClusterDescription as ClusterDescription
+from raftmq.common.health.types import ClusterNodeDescription as ClusterNodeDescription
+from raftmq.common.health.types import ClusterVersion as ClusterVersion
+from raftmq.common.health.types import NodeDescription as NodeDescription
+from raftmq.common.health.types import NodeLink as NodeLink
+from raftmq.common.health.types import NodeShare as NodeShare
+from raftmq.common.health.types import NodeView as NodeView
+from raftmq.common.health.types import OperationDescription as OperationDescription
+from raftmq.common.health.types import OperationPlan as OperationPlan
+from raftmq.common.health.types import PartitionDescription as PartitionDescription
+from raftmq.common.health.types import PlannedMove as PlannedMove
+from raftmq.common.health.types import ReplicaDescription as ReplicaDescription
+from raftmq.common.health.types import Restraint as Restraint
+from raftmq.common.health.types import ServerDescription as ServerDescription
+from raftmq.common.health.types import TopicDescription as TopicDescription
+from raftmq.common.health.types import VersionHold as VersionHold
 from raftmq.v1 import types_pb2
 
 Headers = Sequence[tuple[str, bytes]]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 from typing import Self
 
-from raftmq.frozen import frozen
+from raftmq.common.frozen import frozen
 
 
 @frozen

@@ -14,13 +14,13 @@ import os
 import stat
 from pathlib import Path
 
-from raftmq.access.keys import new_seed
+from raftmq.common.auth.keys import new_seed
+from raftmq.common.frozen import frozen
+from raftmq.common.tls import any_node_name, node_name
+from raftmq.common.tls.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority, Use
+from raftmq.common.tls.pem import read
 from raftmq.config.models import ADMIN_FILE, ClusterConfig, Permissions, Tls
 from raftmq.config.reading import load
-from raftmq.frozen import frozen
-from raftmq.tls import any_node_name, node_name
-from raftmq.tls.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority, Use
-from raftmq.tls.pem import read
 
 
 @frozen

@@ -9,11 +9,11 @@ from pathlib import Path
 
 import yaml
 
+from raftmq.common.frozen import frozen
 from raftmq.config.models import ClusterConfig
 from raftmq.config.pitfalls import pitfalls
 from raftmq.config.reading import MERGE, compose, parse, read
 from raftmq.config.source import ConfigError
-from raftmq.frozen import frozen
 
 
 class Severity(Enum):

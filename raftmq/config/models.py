@@ -28,15 +28,15 @@ from pydantic import (
     model_validator,
 )
 
-from raftmq.access.callers import user_name_problem
+from raftmq.common.auth.callers import user_name_problem
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import NodeId
+from raftmq.common.tls import NodeFiles
+from raftmq.common.tls import Tls as ClientFiles
 from raftmq.config.address import Address, is_loopback, is_wildcard
 from raftmq.config.fields import AddressText, Host, Port
 from raftmq.config.source import ConfigError
-from raftmq.frozen import frozen
-from raftmq.ids import NodeId
-from raftmq.raft.membership import majority
-from raftmq.tls import NodeFiles
-from raftmq.tls import Tls as ClientFiles
+from raftmq.core.raft.membership import majority
 
 CONTROLLER_VOTERS_MAX = 5
 """The first nodes of the file, up to this number, vote in the controller's group; the others are learners. More voters

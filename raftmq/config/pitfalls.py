@@ -13,7 +13,7 @@ from pathlib import Path
 
 from raftmq.config.address import ip_of, is_loopback
 from raftmq.config.models import CONTROLLER_VOTERS_MAX, ClusterConfig, Limits, NodeEntry, Timeouts
-from raftmq.raft.membership import majority
+from raftmq.core.raft.membership import majority
 
 OUTGOING_PORTS = range(32768, 61000)
 """By default, Linux assigns these ports to outgoing connections."""

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Sequence
 
 import yaml
 
+from raftmq.common.frozen import frozen
 from raftmq.config.address import is_loopback
-from raftmq.frozen import frozen
 
 FIRST_PORT = 9401
 PEER_PORTS_FROM = 100

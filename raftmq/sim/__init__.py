@@ -1,8 +1,5 @@
-"""Deterministic simulation: a whole cluster under virtual time, hurt in every way that one seed can think of.
+"""A simulated cluster for the tests of applications. The simulator itself is in ``raftmq.testing.sim``."""
 
-``Cluster`` is for your own tests; ``raftmq sim`` runs seeds. See README.md for how it works and what it has found.
-"""
-
-from raftmq.sim.playground import Cluster
+from raftmq.testing.sim import Cluster
 
 __all__ = ["Cluster"]

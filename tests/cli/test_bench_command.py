@@ -8,12 +8,12 @@ from xml.etree import ElementTree
 
 import pytest
 
-from raftmq.cli.bench import failover, idle, restart, soak
-from raftmq.cli.bench.calls import CallsBenchmark
-from raftmq.cli.bench.cluster import bench_cluster
-from raftmq.cli.bench.failover import Victim
-from raftmq.cli.bench.loads import Setting
-from raftmq.cli.bench.queue import QueueBenchmark
+from raftmq.cli.commands.bench import failover, idle, restart, soak
+from raftmq.cli.commands.bench.calls import CallsBenchmark
+from raftmq.cli.commands.bench.cluster import bench_cluster
+from raftmq.cli.commands.bench.failover import Victim
+from raftmq.cli.commands.bench.loads import Setting
+from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.runtime import DEFAULT_CONFIG, Target
 from raftmq.client import Acks
 from tests.cli.conftest import Command

@@ -12,20 +12,21 @@ from typing import Any
 
 import pytest
 
-from raftmq.cli.bench import consume, end_to_end, failover, idle, latency, produce, restart, soak
-from raftmq.cli.bench.cluster import BenchCluster, bench_cluster, configuration, counted
-from raftmq.cli.bench.failover import Kill, Victim
-from raftmq.cli.bench.floor import Floors
-from raftmq.cli.bench.latency import OneByOne
-from raftmq.cli.bench.loads import Consume, Produce, Produced, Setting, together
-from raftmq.cli.bench.plain import CALLERS, HANDED_IN, PlainProgram
-from raftmq.cli.bench.usage import Usage
-from raftmq.cli.bench.workers import Signals, Worker, run_all, working
+from raftmq.cli.commands.bench import consume, end_to_end, failover, idle, latency, produce, restart, soak
+from raftmq.cli.commands.bench.cluster import BenchCluster, bench_cluster, configuration, counted
+from raftmq.cli.commands.bench.failover import Kill, Victim
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.latency import OneByOne
+from raftmq.cli.commands.bench.loads import Consume, Produce, Produced, Setting, together
+from raftmq.cli.commands.bench.plain import CALLERS, HANDED_IN, PlainProgram
+from raftmq.cli.commands.bench.usage import Usage
+from raftmq.cli.commands.bench.workers import Signals, Worker, run_all, working
 from raftmq.cli.exits import CommandError
 from raftmq.cli.runtime import DEFAULT_CONFIG, Target
-from raftmq.client import Acks, convert
+from raftmq.client import Acks
+from raftmq.client._net import convert
 from raftmq.errors import InvalidArgument, Outcome, Unavailable
-from raftmq.testkit.statistics import Percentiles, Sample
+from raftmq.testing.history.statistics import Percentiles, Sample
 from tests.cli.repeating import Repeat
 from tests.client.fake_broker import FakeCluster, Fault
 

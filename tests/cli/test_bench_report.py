@@ -10,13 +10,13 @@ from xml.etree import ElementTree
 import pytest
 from rich.console import Console
 
-from raftmq.cli.bench import readme, suite, usage
-from raftmq.cli.bench.result import Check, Figure, Floor, Latency, Result, number
-from raftmq.cli.bench.usage import Reading, Usage
+from raftmq.cli.commands.bench import readme, suite, usage
+from raftmq.cli.commands.bench.result import Check, Figure, Floor, Latency, Result, number
+from raftmq.cli.commands.bench.usage import Reading, Usage
 from raftmq.cli.exits import CommandError
-from raftmq.testkit import charts
-from raftmq.testkit.charts import Line, Panel
-from raftmq.testkit.statistics import Percentiles
+from raftmq.testing.history import charts
+from raftmq.testing.history.charts import Line, Panel
+from raftmq.testing.history.statistics import Percentiles
 
 SVG = "{http://www.w3.org/2000/svg}"
 

@@ -301,7 +301,7 @@ def test_what_fails_before_a_command_begins_has_words_and_a_code(
     def parse(_told: object) -> None:
         raise ZeroDivisionError("by nothing")
 
-    monkeypatch.setattr("raftmq.cli.exchange.parse_headers", parse)
+    monkeypatch.setattr("raftmq.cli.commands.exchange.parse_headers", parse)
     monkeypatch.setattr(sys, "argv", ["raftmq", "exchange", "trace", "events"])
     with pytest.raises(SystemExit) as ended:
         main()

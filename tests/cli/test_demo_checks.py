@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftmq.cli.demo import checks
-from raftmq.cli.demo.checks import Read, Sent
-from raftmq.testkit.history import Replica
+from raftmq.cli.commands.demo import checks
+from raftmq.cli.commands.demo.checks import Read, Sent
+from raftmq.testing.history.history import Replica
 
 SENT = [
     Sent(0, b"N1", b"d0", 0, 0),

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.cli.demo import dataset
-from raftmq.cli.demo.dataset import Dataset, DatasetError, Record
+from raftmq.cli.commands.demo import dataset
+from raftmq.cli.commands.demo.dataset import Dataset, DatasetError, Record
 
 CSV = "tail,place\nN1,Zürich\n,Paris\nNA,Rom\n"
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftmq import config
-from raftmq.cli.demo import command
+from raftmq.cli.commands.demo import command
 from raftmq.cli.exits import CommandError
 from raftmq.config import ClusterConfig
 

@@ -11,11 +11,11 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from raftmq.cli.demo import command
-from raftmq.cli.demo.checks import Check
-from raftmq.cli.demo.flights import Report
+from raftmq.cli.commands.demo import command
+from raftmq.cli.commands.demo.checks import Check
+from raftmq.cli.commands.demo.flights import Report
 from raftmq.cli.main import build
-from raftmq.testkit.statistics import Percentiles
+from raftmq.testing.history.statistics import Percentiles
 
 GOOD = Report(
     dataset="flights.csv.zip",

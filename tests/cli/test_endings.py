@@ -15,15 +15,16 @@ from typing import Any
 import pytest
 
 import raftmq
-from raftmq.cli import consume, main, produce
-from raftmq.cli.inputs import Extras
-from raftmq.cli.rows import Input
+from raftmq.cli import main
+from raftmq.cli.commands import consume, produce
+from raftmq.cli.input.options import Extras
+from raftmq.cli.input.rows import Input
 from raftmq.cli.runtime import Target
 from raftmq.client import Acks
 from raftmq.errors import NoLeader, NotEnoughReplicas, Unavailable
 from tests.cli.conftest import ENVIRONMENT, Command
 from tests.client.fake_broker import FakeCluster, Fault
-from tests.storage.whole_disk import make_disk
+from tests.node.storage.whole_disk import make_disk
 
 OK, FAILED, INTERRUPTED = 0, 1, 130
 REFUSED = Fault(refuse=NotEnoughReplicas("1 of 2"))

@@ -13,25 +13,25 @@ import pytest
 from raftmq.cli.serving import plainly
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.config import ClusterConfig
-from raftmq.testkit import launcher
+from raftmq.testing.history import launcher
 from tests.integration.clusters import free_ports
-from tests.observe.asking import ask, get
+from tests.server.observe.asking import ask, get
 
-OF_NOBODY = {"raftmq.sim", "raftmq.chaos", "raftmq.testkit", "cramjam", "cryptography", "jwt", "urllib.request"}
+OF_NOBODY = {"raftmq.testing", "cramjam", "cryptography", "jwt", "urllib.request"}
 """But of those who use them."""
-OF_THE_HTTP_PORT = {"aiohttp", "prometheus_client", "raftmq.console"}
+OF_THE_HTTP_PORT = {"aiohttp", "prometheus_client", "raftmq.server.console"}
 NOT_OF_NODES = {
     "typer",
     "rich",
     "pygments",
     "tenacity",
     "raftmq.client",
-    "raftmq.kafka",
-    "raftmq.amqp",
-    "raftmq.sqs.port",
+    "raftmq.protocols.kafka",
+    "raftmq.protocols.amqp",
+    "raftmq.protocols.sqs.handler",
 }
 NOT_OF_COMMANDS = {
-    "pydantic", "yaml", "structlog", "rocksdict", "tenacity", "raftmq.client.blocking", "raftmq.broker",
+    "pydantic", "yaml", "structlog", "rocksdict", "tenacity", "raftmq.client.blocking", "raftmq.node.broker",
 }  # fmt: skip
 
 
@@ -62,7 +62,7 @@ async def test_a_node_loads_what_it_serves_and_its_pages_for_the_first_visitor(
     cluster = LocalCluster(ClusterConfig(cluster="c", nodes=(entry,)))
     (node,) = cluster.nodes
     async with launcher.started(cluster):
-        assert "raftmq.server" in loaded()
+        assert "raftmq.server.main" in loaded()
         assert among(loaded(), OF_NOBODY | OF_THE_HTTP_PORT | NOT_OF_NODES) == set()
         answers = await asyncio.gather(*(ask(http, get(path)) for path in ("/healthz", "/metrics", "/")))
         assert [answer.split()[1] for answer in answers] == [b"200"] * 3

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.exits import CommandError
-from raftmq.cli.lines import CHUNK_BYTES, chunks, read_lines
-from raftmq.cli.texts import Reading
+from raftmq.cli.input.line_splitter import Reading
+from raftmq.cli.input.lines import CHUNK_BYTES, chunks, read_lines
 
 
 async def lines(file: Path, reading: Reading | None = None) -> list[bytes]:

@@ -14,8 +14,8 @@ import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.client._consume.membership import Partition
 from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.membership import Partition
 from tests.cli.conftest import Command, Ended, against
 from tests.integration.clusters import Spare
 from tests.integration.test_observe import CLOCK

@@ -8,7 +8,7 @@ from typing import cast
 
 import pytest
 
-from raftmq.cli.queue_messages import Piping
+from raftmq.cli.commands.queue_messages import Piping
 from raftmq.client.queue import QueueMessage
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from raftmq import config
 from raftmq.config import ClusterConfig, NodeEntry
-from raftmq.testkit.launcher import free_ports
+from raftmq.testing.history.launcher import free_ports
 from tests.cli.conftest import Command
 
 pytestmark = pytest.mark.integration

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq.cli import tables as module
-from raftmq.cli.rows import Input, InputFormat
-from raftmq.cli.tables import CsvTable
-from raftmq.cli.texts import RowError
+from raftmq.cli.input import csv_reader as module
+from raftmq.cli.input.csv_reader import CsvTable
+from raftmq.cli.input.line_splitter import RowError
+from raftmq.cli.input.rows import Input, InputFormat
 
 
 def rows(form: InputFormat, text: bytes, key: str | None = None) -> list[tuple[bytes | None, bytes]]:

@@ -14,9 +14,9 @@ import pytest
 
 from raftmq.cli import supervisor
 from raftmq.cli.supervisor import LocalCluster, SupervisorError
+from raftmq.common.ids import NodeId
 from raftmq.config import Address, ClusterConfig, NodeEntry, Timeouts
-from raftmq.ids import NodeId
-from raftmq.testkit.launcher import free_ports
+from raftmq.testing.history.launcher import free_ports
 
 N1, N2, N3 = NodeId(1), NodeId(2), NodeId(3)
 

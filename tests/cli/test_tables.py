@@ -10,8 +10,8 @@ import pytest
 from hypothesis import assume, given, seed, settings
 from hypothesis import strategies as st
 
-from raftmq.cli.tables import CsvTable
-from raftmq.cli.texts import Lines, Reading, RowError
+from raftmq.cli.input.csv_reader import CsvTable
+from raftmq.cli.input.line_splitter import Lines, Reading, RowError
 
 ORDERS = [{"id": "1", "name": "Müller, Jörg"}, {"id": "2", "name": "Ana"}]
 

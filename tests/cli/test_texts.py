@@ -8,8 +8,8 @@ import pytest
 from hypothesis import example, given, seed, settings
 from hypothesis import strategies as st
 
-from raftmq.cli import texts
-from raftmq.cli.texts import LINE_BYTES_MAX, Lines, Reading, RowError, check_utf8, encoding_of
+from raftmq.cli.input import line_splitter
+from raftmq.cli.input.line_splitter import LINE_BYTES_MAX, Lines, Reading, RowError, check_utf8, encoding_of
 
 PLAIN, TEXT, EXACT = Reading(), Reading(is_text=True), Reading(exact=True)
 CITIES = ["Köln", "上海", "", "Dublin"]
@@ -144,7 +144,7 @@ def test_a_long_first_line_is_searched_once(monkeypatch: pytest.MonkeyPatch) -> 
             searched += len(text) - begin
             return re.compile(rb"\n|\r+").search(text, begin)
 
-    monkeypatch.setattr(texts, "_CR_OR_LF", Counting())
+    monkeypatch.setattr(line_splitter, "_CR_OR_LF", Counting())
     document = b'{"text":"' + b"x" * 1_000_000 + b'"}\n{}\n'
     assert lines(document, TEXT, 10_000)[0] == [document[:-4], b"{}"]
     assert searched <= len(document) + 10_000

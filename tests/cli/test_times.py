@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 from raftmq.cli.times import meant_by, span, time_of
-from raftmq.records.batch import decode_records
+from raftmq.core.records.batch import decode_records
 from tests.cli.conftest import Command
 from tests.client.fake_broker import FakeCluster
 

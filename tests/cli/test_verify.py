@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftmq.backup.contents import open_backup
-from raftmq.backup.restoring import plan_restore, restore_node
-from raftmq.ids import NodeId
-from tests.backup.cluster import RESTORE_ID, Lacking, back_up, config, created, running
+from raftmq.common.ids import NodeId
+from raftmq.node.backup.contents import open_backup
+from raftmq.node.backup.restoring import plan_restore, restore_node
 from tests.cli.conftest import Command
-from tests.storage.whole_disk import make_disk
+from tests.node.backup.cluster import RESTORE_ID, Lacking, back_up, config, created, running
+from tests.node.storage.whole_disk import make_disk
 
 
 async def test_a_whole_disk(raftmq_command: Command, tmp_path: Path) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftmq import status
+from raftmq.common import grpc_status
 from raftmq.errors import AlreadyExists, UnknownTopic
 from raftmq.v1 import admin_pb2, admin_pb2_grpc
 from tests.client.fake_service import FakeService, served
@@ -22,7 +22,9 @@ class FakeAdmin(FakeService, admin_pb2_grpc.AdminServicer):
         response = admin_pb2.CreateTopicsResponse()
         for topic in request.topics:
             if topic.name in self._cluster.topics:
-                response.results.add(error=status.to_message(AlreadyExists(f"topic {topic.name} exists", field="name")))
+                response.results.add(
+                    error=grpc_status.to_message(AlreadyExists(f"topic {topic.name} exists", field="name"))
+                )
             else:
                 self._cluster.create(topic.name, topic.partitions or 1)
                 response.results.add(topic=self._cluster.topic_info(topic.name))

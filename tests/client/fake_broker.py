@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 import grpc
 import grpc.aio
 
+from raftmq.core.records.batch import make_batch
 from raftmq.errors import NoLeader, NotLeader, OffsetOutOfRange, RaftmqError, UnknownPartition, UnknownTopic
-from raftmq.records.batch import make_batch
 from raftmq.v1 import (
     admin_pb2,
     admin_pb2_grpc,

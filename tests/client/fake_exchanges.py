@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from raftmq import status
-from raftmq.broker import exchanges as real
+from raftmq.common import grpc_status
+from raftmq.common.ids import LogIndex
+from raftmq.core.exchanges import Router
+from raftmq.core.metadata import exchanges as decisions
+from raftmq.core.metadata.events import TopicCreated
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.records.batch import make_batch
 from raftmq.errors import NotReady, RaftmqError, Unroutable
-from raftmq.exchanges import Router
-from raftmq.ids import LogIndex
-from raftmq.metadata import exchanges as decisions
-from raftmq.metadata.events import TopicCreated
-from raftmq.metadata.image import MetadataImage, TopicRecord
-from raftmq.records.batch import make_batch
+from raftmq.node.broker import exchanges as real
 from raftmq.settings import TopicSettings
 from raftmq.v1 import exchanges_pb2, exchanges_pb2_grpc, types_pb2
 from tests.client.fake_service import FakeService, served
@@ -109,7 +109,7 @@ class FakeExchanges(FakeService, exchanges_pb2_grpc.ExchangesServicer):
     def _append(self, result: Any, request: Any) -> None:
         refusals = self._cluster.exchanges.refusals.get(result.topic)
         if refusals:
-            result.error.CopyFrom(status.to_message(refusals.pop(0)))
+            result.error.CopyFrom(grpc_status.to_message(refusals.pop(0)))
             return
         partition = self._cluster.partition(result.topic, 0)
         offset, duplicate = partition.append(make_batch(request.records, message_id=request.message_id))

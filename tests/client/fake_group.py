@@ -7,13 +7,13 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any, cast
 
-from raftmq.client.commits import CommitMode, GroupSettings
-from raftmq.client.event_loop import LoopThread
-from raftmq.client.fetcher import FetchSettings
+from raftmq.client._consume.commits import CommitMode, GroupSettings
+from raftmq.client._consume.fetcher import FetchSettings
+from raftmq.client._consume.membership import CoordinatorCalls, MemberSettings, Partition
+from raftmq.client._net.event_loop import LoopThread
+from raftmq.client._net.router import Router
 from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.membership import CoordinatorCalls, MemberSettings, Partition
 from raftmq.client.retry import RetryPolicy
-from raftmq.client.router import Router
 from raftmq.client.types import ConsumedBatch, ConsumedRecord
 from raftmq.errors import FencedMember, UnknownMember
 from raftmq.v1 import groups_pb2

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
+from raftmq.core.records.batch import check_batch, decode_records
 from raftmq.errors import FencedProducer, InvalidArgument, OutOfOrderSequence, UnexpectedOffset, UnknownProducer
-from raftmq.records.batch import check_batch, decode_records
 from raftmq.v1 import types_pb2
 
 MAX_BATCH_BYTES = 1024 * 1024

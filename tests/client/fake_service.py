@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from raftmq import status
+from raftmq.common import grpc_status
 from raftmq.errors import RaftmqError
 
 if TYPE_CHECKING:
@@ -57,7 +57,7 @@ class FakeService:
                 raise fault.refuse
             reply = await work()
         except RaftmqError as error:
-            wire = status.encode(error)
+            wire = grpc_status.encode(error)
             context.set_trailing_metadata(wire.trailers)
             await context.abort(getattr(grpc.StatusCode, wire.code), wire.message)
         if fault.lose_answer:

@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc.aio
 
-from raftmq import status
+from raftmq.common import grpc_status
 from raftmq.errors import RaftmqError
 from raftmq.v1 import broker_pb2
 
@@ -48,7 +48,7 @@ class FakeStreams:
                         raise fault.refuse
                     told.response.CopyFrom(append(message.produce))
                 except RaftmqError as error:
-                    told.error.CopyFrom(status.to_message(error))
+                    told.error.CopyFrom(grpc_status.to_message(error))
                 if fault is not None and fault.lose_answer:
                     await context.abort(grpc.StatusCode.UNAVAILABLE, "injected: answer lost")
                 yield told

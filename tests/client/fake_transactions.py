@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from raftmq.core.records.batch import FLAG_TRANSACTIONAL, decode_records
 from raftmq.errors import FencedProducer, NotReady, PreconditionFailed, TransactionAborted, UnknownTransaction
-from raftmq.records.batch import FLAG_TRANSACTIONAL, decode_records
 from raftmq.v1 import transactions_pb2, transactions_pb2_grpc, types_pb2
 from tests.client.fake_service import FakeService, served
 

@@ -13,7 +13,8 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client import blocking, blocking_parts
+from raftmq.client import blocking
+from raftmq.client._blocking import parts
 from raftmq.client.blocking import BlockingClient
 from raftmq.errors import Outcome, RaftmqError
 from tests.client.fake_broker import FakeCluster, Fault
@@ -268,7 +269,7 @@ def test_patched_threads_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_every_method_that_waits_is_known_to_type_checkers(part: str) -> None:
     inner = type(getattr(raftmq.connect("127.0.0.1:1"), part))
-    waiting = getattr(blocking_parts, f"Blocking{inner.__name__}")
+    waiting = getattr(parts, f"Blocking{inner.__name__}")
     methods = {name for name in dir(inner) if name[0] != "_" and inspect.iscoroutinefunction(getattr(inner, name))}
     assert {name for name in vars(waiting) if name[0] != "_"} - {"version"} == methods
     for name in methods:
@@ -277,7 +278,7 @@ def test_every_method_that_waits_is_known_to_type_checkers(part: str) -> None:
 
 def test_every_part_of_a_message_is_known_to_type_checkers() -> None:
     known = {name for name in dir(raftmq.QueueMessage) if name[0] != "_"} - {"delivery", "settled"}
-    message = blocking_parts.BlockingMessage
+    message = parts.BlockingMessage
     assert known <= {*message.__annotations__, *vars(message)}
 
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from raftmq.client._blocking.parts import BlockingMessage
+from raftmq.client._consume.membership import Partition
+from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.blocking import BlockingGroupConsumer, _aside
-from raftmq.client.blocking_parts import BlockingMessage
-from raftmq.client.event_loop import LoopThread
-from raftmq.client.membership import Partition
 from raftmq.client.queue_message import Lease, QueueMessage
 from raftmq.v1 import queue_pb2
 from tests.client.fake_group import KEY, blocking_consumer

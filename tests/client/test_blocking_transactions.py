@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from raftmq import errors
-from raftmq.client import blocking_transactions
+from raftmq.client._blocking import transactions
+from raftmq.client._blocking.parts import BlockingMessage
 from raftmq.client.blocking import BlockingClient, BlockingGroupConsumer
-from raftmq.client.blocking_parts import BlockingMessage
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.client.fake_group import Told, consumer
 from tests.client.test_blocking import program
@@ -18,7 +18,7 @@ from tests.client.test_transacting import Ledger, Queue
 
 async def test_records_count_together(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """However many there are."""
-    monkeypatch.setattr(blocking_transactions, "POSTED_MAX", 100)
+    monkeypatch.setattr(transactions, "POSTED_MAX", 100)
     (bills,), expected = cluster.create("bills"), [b"%d" % number for number in range(1_000)]
 
     def fail(client: BlockingClient) -> None:

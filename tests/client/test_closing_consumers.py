@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from raftmq.client import Client
+from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.blocking import BlockingGroupConsumer
-from raftmq.client.event_loop import LoopThread
 from tests.client.fake_broker import FakeCluster
 from tests.client.fake_group import Coordinator, Told, consumer
 

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from raftmq import status
 from raftmq.client import group_consumer
+from raftmq.client._consume.commits import CommitMode
+from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.blocking import BlockingGroupConsumer
-from raftmq.client.commits import CommitMode
-from raftmq.client.event_loop import LoopThread
 from raftmq.client.types import ConsumedBatch
+from raftmq.common import grpc_status
 from raftmq.errors import InvalidArgument, Outcome, PreconditionFailed, RaftmqError, StaleMember
 from raftmq.v1 import groups_pb2
 from tests.client.fake_group import KEY, Coordinator, Fetcher, Told, consumer
@@ -33,7 +33,7 @@ class Ledger(Coordinator):
             return await super().once(select, request, timeout_ms=timeout_ms)
         [one] = request.offsets
         if one.offset < self.committed:
-            error = status.to_message(PreconditionFailed(f"offset {self.committed} is committed"))
+            error = grpc_status.to_message(PreconditionFailed(f"offset {self.committed} is committed"))
             refused = groups_pb2.RefusedOffset(topic=one.topic, partition=one.partition, error=error)
             return groups_pb2.CommitOffsetsResponse(refused=[refused])
         self.committed = one.offset

@@ -8,11 +8,11 @@ from typing import Any, cast
 
 import pytest
 
-from raftmq import status
-from raftmq.client.commits import Commits, commit_outside
-from raftmq.client.membership import CoordinatorCalls, Membership
+from raftmq.client._consume.commits import Commits, commit_outside
+from raftmq.client._consume.membership import CoordinatorCalls, Membership
+from raftmq.client._net.router import Router
 from raftmq.client.retry import RetryPolicy
-from raftmq.client.router import Router
+from raftmq.common import grpc_status
 from raftmq.errors import (
     GroupNotEmpty,
     InvalidArgument,
@@ -55,7 +55,7 @@ def member(name: str = "a", epoch: int = 1) -> Any:
 
 
 def refusal() -> groups_pb2.CommitOffsetsResponse:
-    error = status.to_message(StaleMember("another one reads it"))
+    error = grpc_status.to_message(StaleMember("another one reads it"))
     return groups_pb2.CommitOffsetsResponse(
         refused=[groups_pb2.RefusedOffset(topic="orders", partition=0, error=error)]
     )

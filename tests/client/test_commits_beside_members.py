@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftmq.client import commits
-from raftmq.client.commits import commit_for_readers
+from raftmq.client._consume import commits
+from raftmq.client._consume.commits import commit_for_readers
 from raftmq.errors import GroupNotEmpty, UnknownMember
 from raftmq.v1 import groups_pb2
 from tests.client.test_commits import ScriptedCalls

@@ -13,8 +13,9 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client import Client, Consumer, NewRecord, fetcher
-from raftmq.records.batch import gap_batch, make_batch
+from raftmq.client import Client, Consumer, NewRecord
+from raftmq.client._consume import fetcher
+from raftmq.core.records.batch import gap_batch, make_batch
 from raftmq.v1 import types_pb2
 from tests.client.fake_broker import FakeCluster, FakePartition, Fault
 from tests.clock import LoopClock

@@ -9,10 +9,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftmq import NewRecord
-from raftmq.client.records import encode, encode_batch, to_record
-from raftmq.client.router import ClusterClock
+from raftmq.client._net.router import ClusterClock
+from raftmq.client._produce.records import encode, encode_batch, to_record
+from raftmq.core.records.batch import plain_records
 from raftmq.errors import InvalidArgument
-from raftmq.records.batch import plain_records
 
 VALUES = st.binary(max_size=150)
 KEYED = st.tuples(VALUES, VALUES).map(lambda pair: NewRecord(*pair))

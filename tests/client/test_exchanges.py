@@ -10,8 +10,8 @@ import raftmq
 from raftmq import errors
 from raftmq.client import CORRELATION_ID, REPLY_TO, Client, NewRecord
 from raftmq.client.publishing import header
+from raftmq.core.records.batch import decode_records
 from raftmq.errors import Outcome
-from raftmq.records.batch import decode_records
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.clock import LoopClock
 

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from raftmq.client._net.event_loop import LoopThread
 from raftmq.client.blocking import BlockingWorker
-from raftmq.client.event_loop import LoopThread
 from raftmq.client.queue import QueueMessage, QueueWorker
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import InvalidArgument, NoLeader, RaftmqError

@@ -7,8 +7,8 @@ from typing import Any, cast
 import pytest
 
 from raftmq.client import groups
+from raftmq.client._net.router import Router
 from raftmq.client.groups import Groups, group_consumer
-from raftmq.client.router import Router
 from raftmq.errors import InvalidArgument, NoLeader, Unavailable, UnknownGroup
 from raftmq.v1 import groups_pb2
 from tests.client.test_commits import LOST, ScriptedCalls

@@ -12,10 +12,10 @@ from typing import Any, cast
 import pytest
 import uvloop
 
-from raftmq.client.leases import Delivery, Lease, Leases
+from raftmq.client._net.router import Router
+from raftmq.client._queue.leases import Delivery, Lease, Leases
 from raftmq.client.queue import QueueMessage, QueueWorker, WorkerSettings
 from raftmq.client.retry import RetryPolicy
-from raftmq.client.router import Router
 from raftmq.v1 import queue_pb2
 from tests.clock import LoopClock
 

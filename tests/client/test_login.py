@@ -8,11 +8,11 @@ from threading import Thread
 
 import pytest
 
-from raftmq.client.login import PasswordLogin, SecretFile, session_of
+from raftmq.client._net.login import PasswordLogin, SecretFile, session_of
+from raftmq.common.tls.authority import Authority
+from raftmq.common.tls.client import Credentials
 from raftmq.errors import InvalidArgument
-from raftmq.tls.authority import Authority
-from raftmq.tls.client import Credentials
-from tests.tls.files import write_client
+from tests.common.tls.files import write_client
 
 
 @pytest.fixture

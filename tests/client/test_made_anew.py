@@ -9,7 +9,7 @@ import pytest
 from raftmq import errors
 from raftmq.client import Client
 from raftmq.client.consumer import Start
-from raftmq.records.batch import partition_for_key
+from raftmq.core.records.batch import partition_for_key
 from tests.client.fake_broker import FakeCluster, Fault
 
 KEY = b"k1"

@@ -10,7 +10,7 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import Client
-from raftmq.client.router import ClusterImage, Leader
+from raftmq.client._net.router import ClusterImage, Leader
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.client.conftest import QUICK
 from tests.client.fake_broker import FakeCluster, Fault

@@ -8,8 +8,8 @@ import pytest
 import raftmq
 from raftmq import errors
 from raftmq.client import Client
+from raftmq.core.records.batch import decode_records
 from raftmq.errors import Outcome
-from raftmq.records.batch import decode_records
 from tests.client.fake_broker import FakeCluster, Fault
 
 RECORDS = [raftmq.NewRecord(b"a"), raftmq.NewRecord(b"b")]

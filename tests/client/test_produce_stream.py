@@ -10,20 +10,21 @@ import grpc.aio
 import pytest
 
 import raftmq
-from raftmq import errors, status
-from raftmq.broker.produce import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
+from raftmq import errors
 from raftmq.client import Client, NewRecord
-from raftmq.client.connection import Address, NodeChannel
-from raftmq.client.produce_stream import WINDOW, WINDOW_BYTES, ProduceStream
+from raftmq.client._net.connection import Address, NodeChannel
+from raftmq.client._produce.produce_stream import WINDOW, WINDOW_BYTES, ProduceStream
+from raftmq.common import grpc_status
+from raftmq.core.records.batch import seal_batch
+from raftmq.core.records.wire import encode_record
 from raftmq.errors import Outcome, RaftmqError
-from raftmq.records.batch import seal_batch
-from raftmq.records.wire import encode_record
+from raftmq.node.broker.produce import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.client.conftest import QUICK
 from tests.client.fake_broker import FakeCluster, Fault
 
 if TYPE_CHECKING:
-    from raftmq.client.produce_stream import Call
+    from raftmq.client._produce.produce_stream import Call
 
 LOST = Fault(lose_answer=True)
 
@@ -129,7 +130,7 @@ async def test_who_waits_too_long_is_told_and_leaves_nothing_behind(cluster: Fak
     assert stream.under_way == 0
     gate.set()
     answer = await stream.produce(request(b"on time"), timeout_ms=90_000)
-    assert status.is_bare(caught.value) is (caught.value.outcome is Outcome.UNKNOWN)
+    assert grpc_status.is_bare(caught.value) is (caught.value.outcome is Outcome.UNKNOWN)
     # Whatever had left by its deadline was stored all the same, and only that was said to be possible.
     left = [b"late"] if caught.value.outcome is Outcome.UNKNOWN else []
     assert partition.values()[: len(left)] == left
@@ -166,7 +167,7 @@ async def test_what_never_left_says_nothing_against_the_node() -> None:
     with pytest.raises(errors.DeadlineExceeded) as caught:
         await stream.produce(request(b"second"), timeout_ms=1)
     assert caught.value.outcome is Outcome.NOT_APPLIED
-    assert not status.is_bare(caught.value)
+    assert not grpc_status.is_bare(caught.value)
     await stream.close()
     assert isinstance((await asyncio.gather(first, return_exceptions=True))[0], errors.Unavailable)
 

@@ -13,8 +13,8 @@ import pytest
 
 from raftmq import errors
 from raftmq.client import Acks, BatchReceipt, Client, NewRecord, Producer
+from raftmq.core.records.batch import decode_records, partition_for_key
 from raftmq.errors import Outcome, RaftmqError
-from raftmq.records.batch import decode_records, partition_for_key
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.clock import LoopClock

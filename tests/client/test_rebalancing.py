@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftmq.client import group_consumer
-from raftmq.client.membership import Partition
+from raftmq.client._consume.membership import Partition
 from raftmq.errors import DeadlineExceeded, PreconditionFailed, Unavailable, UnknownTopic
 from raftmq.v1 import groups_pb2
 from tests.client.fake_group import HOUR_MS, KEY, Coordinator, Told, consumer

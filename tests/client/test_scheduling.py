@@ -9,8 +9,8 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client.router import ClusterClock, elapsed_ms
-from raftmq.records.batch import decode_records
+from raftmq.client._net.router import ClusterClock, elapsed_ms
+from raftmq.core.records.batch import decode_records
 from tests.client.fake_broker import FakeCluster, Fault
 
 NOW_MS = 4_000_000_000_000

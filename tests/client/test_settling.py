@@ -12,16 +12,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from raftmq import status
 from raftmq.client import queue
-from raftmq.client.leases import Delivery, Lease
+from raftmq.client._net.router import ClusterClock, Router
+from raftmq.client._queue.leases import Delivery, Lease
+from raftmq.client._queue.settling import ERROR_BYTES_MAX, SettleKind, Settler
 from raftmq.client.queue import AckReceipt, QueueMessage, QueueWorker, WorkerSettings
 from raftmq.client.queue_admin import Queues, QueueSettings
 from raftmq.client.queue_message import ack_and_publish
 from raftmq.client.retry import RetryPolicy
-from raftmq.client.router import ClusterClock, Router
-from raftmq.client.settling import ERROR_BYTES_MAX, SettleKind, Settler
 from raftmq.client.types import Acks, NewRecord
+from raftmq.common import grpc_status
 from raftmq.errors import (
     InvalidArgument,
     LeaseExpired,
@@ -35,7 +35,7 @@ from raftmq.errors import (
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.clock import LoopClock
 
-REFUSED = status.to_message(LeaseExpired("somebody else may have the message"))
+REFUSED = grpc_status.to_message(LeaseExpired("somebody else may have the message"))
 
 
 class ScriptedRouter:

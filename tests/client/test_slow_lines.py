@@ -11,20 +11,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq import errors, status
-from raftmq.client import Client, connection, fetcher, link
-from raftmq.client.connection import Address, Load, NodeChannel
-from raftmq.client.fetcher import FetchSettings, PartitionFetcher
-from raftmq.client.link import MOST_MS, SMALL_BYTES, Pace
-from raftmq.client.router import Router
+from raftmq import errors
+from raftmq.client import Client
+from raftmq.client._consume import fetcher
+from raftmq.client._consume.fetcher import FetchSettings, PartitionFetcher
+from raftmq.client._net import connection, link
+from raftmq.client._net.connection import Address, Load, NodeChannel
+from raftmq.client._net.link import MOST_MS, SMALL_BYTES, Pace
+from raftmq.client._net.router import Router
 from raftmq.client.types import Isolation
+from raftmq.common import grpc_status
+from raftmq.core.records.batch import make_batch
 from raftmq.errors import Outcome
-from raftmq.records.batch import make_batch
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.client.conftest import QUICK
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.clock import LoopClock
-from tests.rpc.relay import Relay
+from tests.node.transport.relay import Relay
 
 MIB = 1024 * 1024
 ASKED = broker_pb2.GetMetadataRequest()
@@ -65,7 +68,7 @@ async def test_a_silent_node_is_given_up_long_before_its_calls_are_over(
     told = await asyncio.gather(*polls, return_exceptions=True)
     assert [type(error) for error in told] == [errors.Unavailable] * 3
     assert all(isinstance(one, errors.Unavailable) and one.outcome is Outcome.UNKNOWN for one in told)
-    assert all(isinstance(one, errors.RaftmqError) and status.is_bare(one) for one in told)
+    assert all(isinstance(one, errors.RaftmqError) and grpc_status.is_bare(one) for one in told)
     assert channel.avoided
     monkeypatch.undo()
     relay.backward.set()

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftmq import errors, status
+from raftmq import errors
+from raftmq.common import grpc_status
 from raftmq.errors import Outcome, RaftmqError
 
 EVERY_CLASS = [cls for _, cls in sorted(RaftmqError.by_reason.items())]
@@ -16,18 +17,18 @@ EVERY_CLASS = [cls for _, cls in sorted(RaftmqError.by_reason.items())]
 @pytest.mark.parametrize("cls", EVERY_CLASS, ids=lambda cls: cls.reason)
 def test_every_error_survives_the_wire(cls: type[RaftmqError], outcome: Outcome) -> None:
     sent = cls("it went wrong", outcome=outcome, field="batch.header", retry_after_ms=1_500, metadata={"a": "1"})
-    wire = status.encode(sent)
-    received = status.decode(wire.code, wire.message, wire.trailers)
+    wire = grpc_status.encode(sent)
+    received = grpc_status.decode(wire.code, wire.message, wire.trailers)
     assert type(received) is cls
     assert vars(received) == vars(sent)
     assert wire.code == cls.code
-    assert not status.is_bare(received)
+    assert not grpc_status.is_bare(received)
 
 
 def test_the_plain_trailers_are_enough() -> None:
-    wire = status.encode(errors.NoLeader("none", field="topic"))
+    wire = grpc_status.encode(errors.NoLeader("none", field="topic"))
     plain = [(name, value) for name, value in wire.trailers if isinstance(value, str)]
-    received = status.decode(wire.code, wire.message, plain)
+    received = grpc_status.decode(wire.code, wire.message, plain)
     assert type(received) is errors.NoLeader
     assert (received.outcome, received.field) == (Outcome.NOT_APPLIED, "topic")
 
@@ -41,10 +42,10 @@ def test_plain_trailers_tell_when_to_try_again_and_with_what() -> None:
         "Odd name": "1",
     }
     sent = errors.QuotaExceeded("slower", retry_after_ms=250, metadata=metadata)
-    told = dict(status.encode(sent).trailers)
+    told = dict(grpc_status.encode(sent).trailers)
     assert (told["raftmq-retriable"], told["raftmq-retry-after-ms"]) == ("true", "250")
     assert {name: value for name, value in told.items() if "metadata" in name} == {"raftmq-metadata-next_offset": "17"}
-    told = dict(status.encode(errors.UnknownTopic("none")).trailers)
+    told = dict(grpc_status.encode(errors.UnknownTopic("none")).trailers)
     assert told["raftmq-retriable"] == "false"
     assert "raftmq-retry-after-ms" not in told
 
@@ -53,32 +54,32 @@ def test_the_message_alone_names_the_field() -> None:
     """Most clients show their users nothing else."""
     sent: RaftmqError = errors.InvalidArgument("is required", field="subscription.group")
     for _ in range(2):  # a node that forwarded the call tells it once more
-        wire = status.encode(sent)
-        assert wire.message == status.to_message(sent).message == "subscription.group: is required"
-        sent = status.decode(wire.code, wire.message, wire.trailers)
-        assert str(sent) == str(status.from_message(status.to_message(sent))) == wire.message
+        wire = grpc_status.encode(sent)
+        assert wire.message == grpc_status.to_message(sent).message == "subscription.group: is required"
+        sent = grpc_status.decode(wire.code, wire.message, wire.trailers)
+        assert str(sent) == str(grpc_status.from_message(grpc_status.to_message(sent))) == wire.message
 
 
 def test_damaged_details_do_not_hide_the_error() -> None:
-    wire = status.encode(errors.Overloaded("full", retry_after_ms=5))
-    damaged = [(n, b"\xff\xff" if n == status.DETAILS_TRAILER else v) for n, v in wire.trailers]
-    received = status.decode(wire.code, wire.message, damaged)
+    wire = grpc_status.encode(errors.Overloaded("full", retry_after_ms=5))
+    damaged = [(n, b"\xff\xff" if n == grpc_status.DETAILS_TRAILER else v) for n, v in wire.trailers]
+    received = grpc_status.decode(wire.code, wire.message, damaged)
     assert type(received) is errors.Overloaded
     assert received.outcome is Outcome.NOT_APPLIED
     assert received.retry_after_ms == 0
 
 
 def test_an_unknown_reason_keeps_its_code_and_outcome() -> None:
-    trailers = [(status.REASON_TRAILER, "FROM_THE_FUTURE"), (status.OUTCOME_TRAILER, "NOT_APPLIED")]
-    received = status.decode("UNAVAILABLE", "later", trailers)
+    trailers = [(grpc_status.REASON_TRAILER, "FROM_THE_FUTURE"), (grpc_status.OUTCOME_TRAILER, "NOT_APPLIED")]
+    received = grpc_status.decode("UNAVAILABLE", "later", trailers)
     assert type(received) is errors.Unavailable
     assert received.outcome is Outcome.NOT_APPLIED
     assert received.metadata == {"reason": "FROM_THE_FUTURE"}
 
 
 def test_an_unreadable_outcome_is_unknown() -> None:
-    trailers = [(status.REASON_TRAILER, "NO_LEADER"), (status.OUTCOME_TRAILER, "MAYBE")]
-    assert status.decode("UNAVAILABLE", "", trailers).outcome is Outcome.UNKNOWN
+    trailers = [(grpc_status.REASON_TRAILER, "NO_LEADER"), (grpc_status.OUTCOME_TRAILER, "MAYBE")]
+    assert grpc_status.decode("UNAVAILABLE", "", trailers).outcome is Outcome.UNKNOWN
 
 
 @pytest.mark.parametrize(
@@ -96,10 +97,10 @@ def test_an_unreadable_outcome_is_unknown() -> None:
     ],
 )
 def test_a_status_without_trailers_means_unknown(code: str, message: str, expected: type[RaftmqError]) -> None:
-    received = status.decode(code, message, ())
+    received = grpc_status.decode(code, message, ())
     assert type(received) is expected
     assert received.outcome is Outcome.UNKNOWN
-    assert status.is_bare(received)
+    assert grpc_status.is_bare(received)
 
 
 TEXTS = ["", "plain", "x" * 5_000, "\N{SNOWMAN}" * 5_000, "\ud800 lone", "line\r\nbreak\x00"]
@@ -116,16 +117,19 @@ def test_any_text_fits_into_the_trailers(text: str) -> None:
 
 
 def check_size(error: RaftmqError) -> None:
-    wire = status.encode(error)
+    wire = grpc_status.encode(error)
     # A binary trailer travels in base64, the message percent-encoded.
     assert sum(len(name) + len(value) * 4 // 3 for name, value in wire.trailers) + 3 * len(wire.message.encode()) < 8192
     for name, value in wire.trailers:
         if isinstance(value, str):
             assert all(" " <= c <= "~" for c in value), name
-    assert type(status.decode(wire.code, wire.message, wire.trailers)) is type(error)
+    assert type(grpc_status.decode(wire.code, wire.message, wire.trailers)) is type(error)
 
 
 @given(st.binary(max_size=200))
 def test_decoding_never_raises(details: bytes) -> None:
-    trailers: list[tuple[str, str | bytes]] = [(status.REASON_TRAILER, "NO_LEADER"), (status.DETAILS_TRAILER, details)]
-    assert isinstance(status.decode("UNAVAILABLE", "", trailers), errors.NoLeader)
+    trailers: list[tuple[str, str | bytes]] = [
+        (grpc_status.REASON_TRAILER, "NO_LEADER"),
+        (grpc_status.DETAILS_TRAILER, details),
+    ]
+    assert isinstance(grpc_status.decode("UNAVAILABLE", "", trailers), errors.NoLeader)

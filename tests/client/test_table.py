@@ -13,8 +13,8 @@ from raftmq import errors
 from raftmq.client import Client, Table
 from raftmq.client.blocking import BlockingClient
 from raftmq.client.table import TOMBSTONES_MAX
-from raftmq.ids import ProducerId
-from raftmq.records.batch import make_batch, transaction_end
+from raftmq.common.ids import ProducerId
+from raftmq.core.records.batch import make_batch, transaction_end
 from raftmq.v1 import types_pb2
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.client.fake_partition import FakePartition

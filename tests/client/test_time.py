@@ -13,10 +13,11 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client import Client, RetryPolicy, router
-from raftmq.client.connection import Address, NodeChannel
+from raftmq.client import Client, RetryPolicy
+from raftmq.client._net import router
+from raftmq.client._net.connection import Address, NodeChannel
+from raftmq.client._net.router import MetadataCache, Router
 from raftmq.client.retry import RetryCheck, may_retry_read, may_retry_write
-from raftmq.client.router import MetadataCache, Router
 from raftmq.errors import RaftmqError
 from raftmq.v1 import broker_pb2
 from tests.client.conftest import QUICK

@@ -24,7 +24,7 @@ from raftmq.client.blocking import BlockingClient
 from raftmq.client.producer import Producer
 from raftmq.client.queue import QueueMessage, QueueWorker
 from raftmq.client.traced import TracedWorker
-from raftmq.records.batch import decode_records
+from raftmq.core.records.batch import decode_records
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.client.fake_broker import FakeCluster
 from tests.client.test_blocking import program

@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
-from raftmq import errors, status
+from raftmq import errors
 from raftmq.client import Client
-from raftmq.client.commits import CommitMode
+from raftmq.client._consume.commits import CommitMode
 from raftmq.client.queue import QueueMessage
+from raftmq.common import grpc_status
 from raftmq.v1 import groups_pb2, queue_pb2
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.client.fake_group import KEY, Coordinator, Told, consumer
@@ -41,7 +42,7 @@ class Ledger(Coordinator):
         self.before_commit()
         [one] = request.offsets
         if self.refusal is not None:
-            refused = groups_pb2.RefusedOffset(topic=one.topic, error=status.to_message(self.refusal))
+            refused = groups_pb2.RefusedOffset(topic=one.topic, error=grpc_status.to_message(self.refusal))
             return groups_pb2.CommitOffsetsResponse(refused=[refused])
         self._transactions.enlist(request.transaction)
         self._pending.append((self._transactions.expect(request.transaction), one.offset))
@@ -202,7 +203,7 @@ class Queue(Partition):
         late = errors.LeaseExpired("another worker has it")
         return queue_pb2.AckResponse(
             failures=[
-                queue_pb2.VerdictFailure(position=position, error=status.to_message(late))
+                queue_pb2.VerdictFailure(position=position, error=grpc_status.to_message(late))
                 for position, token in enumerate(request.tokens)
                 if token in self.expired
             ]

@@ -14,7 +14,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Produ
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from raftmq.cli.supervisor import LocalCluster
-from raftmq.ids import NodeId
+from raftmq.common.ids import NodeId
 from tests.ecosystem import installed
 
 WAIT_S = 300

@@ -8,18 +8,34 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
+from raftmq.common.ids import (
+    BootCount,
+    Generation,
+    GroupId,
+    LogIndex,
+    NodeId,
+    Offset,
+    QueueId,
+    ReplicaId,
+    StoreId,
+    Term,
+)
 from raftmq.config import ConfigError, parse
-from raftmq.controller.formation import Formation
+from raftmq.core.metadata import events
+from raftmq.core.partition import commands
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.message_ids import Window
+from raftmq.core.partition.queues.commands import Hold, QueueCommand, Routed, SettleKind
+from raftmq.core.partition.queues.settings import Ordering, QueueSettings
+from raftmq.core.raft.types import EntryKind, SnapshotMeta
+from raftmq.core.records.batch import check_batch, decode_records, make_batch
+from raftmq.core.records.entry import CorruptEntry, decode
+from raftmq.core.records.membership import decode_membership, encode_membership
+from raftmq.core.records.state import CorruptState, PoisonEntry
 from raftmq.errors import RaftmqError
-from raftmq.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Offset, QueueId, ReplicaId, StoreId, Term
 from raftmq.internal.v1 import peer_pb2
-from raftmq.metadata import events
-from raftmq.partition import commands
-from raftmq.partition.machine import PartitionMachine
-from raftmq.partition.message_ids import Window
-from raftmq.partition.queues.commands import Hold, QueueCommand, Routed, SettleKind
-from raftmq.partition.queues.settings import Ordering, QueueSettings
-from raftmq.ports import (
+from raftmq.node.controller.formation import Formation
+from raftmq.node.interfaces import (
     Anchor,
     LostTail,
     SnapshotEnd,
@@ -30,16 +46,9 @@ from raftmq.ports import (
     StateKind,
     StorageError,
 )
-from raftmq.raft.types import EntryKind, SnapshotMeta
-from raftmq.records.batch import check_batch, decode_records, make_batch
-from raftmq.records.entry import CorruptEntry, decode
-from raftmq.records.membership import decode_membership, encode_membership
-from raftmq.records.state import CorruptState, PoisonEntry
-from raftmq.rpc.codec import MalformedFrame
-from raftmq.rpc.snapshot_codec import decode_part, encode_part
-from raftmq.storage.keys import key_group, pair_key, pair_number, state_key, state_suffix, value_number
-from raftmq.storage.marker import MarkerLost, MarkerRecord, decode_mark, encode_mark
-from raftmq.storage.rows import (
+from raftmq.node.storage.keys import key_group, pair_key, pair_number, state_key, state_suffix, value_number
+from raftmq.node.storage.marker import MarkerLost, MarkerRecord, decode_mark, encode_mark
+from raftmq.node.storage.rows import (
     DiskIdentity,
     decode_identity,
     decode_offset,
@@ -48,11 +57,13 @@ from raftmq.storage.rows import (
     encode_offset,
     encode_replica,
 )
+from raftmq.node.transport.codec import MalformedFrame
+from raftmq.node.transport.snapshot_codec import decode_part, encode_part
 from raftmq.v1 import types_pb2
-from tests.partition.queues.build import Partition
-from tests.partition.queues.test_queue_codec import OPS
-from tests.storage.build import GENERATION, MEMBERS, row
-from tests.storage.whole_disk import real_log
+from tests.core.partition.queues.build import Partition
+from tests.core.partition.queues.test_queue_codec import OPS
+from tests.node.storage.build import GENERATION, MEMBERS, row
+from tests.node.storage.whole_disk import real_log
 
 CORPUS = Path(__file__).parent / "corpus"
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from raftmq.access.scram import make_verifiers
+from raftmq.common.auth.scram import make_verifiers
 from raftmq.v1 import access_pb2
 from tests.hostile.node import bodies
 from tests.hostile.rows import Row, row

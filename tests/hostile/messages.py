@@ -9,7 +9,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message_factory import GetMessageClass
 from hypothesis import strategies as st
 
-from raftmq.records.batch import make_batch
+from raftmq.core.records.batch import make_batch
 from raftmq.v1 import types_pb2
 from tests.hostile.node import EXCHANGE, METHODS, SPARE, TOPIC
 

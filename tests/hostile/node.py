@@ -14,14 +14,14 @@ from google.protobuf.descriptor import FileDescriptor, MethodDescriptor
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message_factory import GetMessageClass
 
-from raftmq import status
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common import grpc_status
+from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, Timeouts
 from raftmq.config.models import NodeEntry
+from raftmq.core.records.batch import make_batch
 from raftmq.errors import RaftmqError
-from raftmq.ids import NodeId
 from raftmq.internal.v1 import peer_pb2
-from raftmq.records.batch import make_batch
 from raftmq.v1 import (
     access_pb2,
     admin_pb2,
@@ -144,8 +144,8 @@ class Node:
                 answers.append(parse(call.result()))
         except grpc.RpcError:
             code, trailers = call.code(), call.trailing_metadata() or ()
-            return Said(status.decode(code.name, call.details() or "", trailers), answers)
-        refused = [status.from_message(answer.error) for answer in answers if _refuses(answer)]
+            return Said(grpc_status.decode(code.name, call.details() or "", trailers), answers)
+        refused = [grpc_status.from_message(answer.error) for answer in answers if _refuses(answer)]
         return Said(refused[0] if refused else None, answers)
 
     # -- what must not change --------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """What is sent, and what must be answered: a row for each kind of bad request, for every method.
 
-README.md of raftmq/broker tells the same for people. A row is tried against a real node (test_requests.py).
+README.md of raftmq/node/broker tells the same for people. A row is tried against a real node (test_requests.py).
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from typing import Any
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from raftmq.core.records.batch import make_batch
 from raftmq.internal.v1 import peer_pb2
-from raftmq.records.batch import make_batch
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, types_pb2
 from tests.hostile import queue_rows
 from tests.hostile.access_rows import access_rows

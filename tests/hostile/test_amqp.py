@@ -13,16 +13,16 @@ import pytest
 import pytest_asyncio
 from pamqp.commands import Connection, Queue
 
-from raftmq.amqp import methods
-from raftmq.amqp.envelopes import write_properties
-from raftmq.amqp.fields import table
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits
-from raftmq.ids import NodeId
-from raftmq.testkit import launcher
-from tests.amqp.client import connected, dialled, refusal
+from raftmq.protocols.amqp import methods
+from raftmq.protocols.amqp.envelopes import write_properties
+from raftmq.protocols.amqp.fields import table
+from raftmq.testing.history import launcher
 from tests.integration.clusters import end, free_ports
+from tests.protocols.amqp.client import connected, dialled, refusal
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 

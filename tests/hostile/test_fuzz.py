@@ -15,10 +15,10 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from raftmq.controller.controller import REGISTER_NODE
-from raftmq.controller.producer_ids import ALLOCATE_PRODUCER_IDS
 from raftmq.errors import InternalError, Outcome, RaftmqError
 from raftmq.internal.v1 import peer_pb2, storage_pb2
+from raftmq.node.controller.controller import REGISTER_NODE
+from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS
 from tests.hostile.messages import damaged, requests
 from tests.hostile.node import METHODS, Node
 

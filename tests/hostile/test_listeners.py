@@ -12,10 +12,10 @@ import grpc
 import pytest
 from grpc import aio
 
-from raftmq import status
+from raftmq.common import grpc_status
 from raftmq.errors import DeadlineExceeded, InvalidArgument, MessageTooLarge, Outcome, Overloaded, Unimplemented
-from raftmq.rpc.interceptor import CallCounts, CallInterceptor, CallLimits
-from raftmq.rpc.wire.call import MAX_MESSAGE_BYTES
+from raftmq.node.net.interceptor import CallCounts, CallInterceptor, CallLimits
+from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.hostile.node import METHODS, PATIENCE_S, TOPIC, Node
 from tests.statuses import error_of
@@ -65,7 +65,7 @@ def test_too_much_metadata_is_refused_by_the_library(node: Node) -> None:
     with node.unchanged():
         error = node.call("/raftmq.v1.Broker/GetServerInfo", [b""], metadata=[("x", "y" * 20_000)]).error
     assert error is not None
-    assert (error.code, status.is_bare(error)) == ("RESOURCE_EXHAUSTED", True)
+    assert (error.code, grpc_status.is_bare(error)) == ("RESOURCE_EXHAUSTED", True)
 
 
 @pytest.mark.parametrize("timeout", [1e-9, 1e6, 1e9])

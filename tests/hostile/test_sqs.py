@@ -13,14 +13,14 @@ import pytest
 import pytest_asyncio
 
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits
-from raftmq.ids import NodeId
-from raftmq.sqs.operations import OPERATIONS
-from raftmq.testkit import launcher
-from tests.amqp.client import until
+from raftmq.protocols.sqs.operations import OPERATIONS
+from raftmq.testing.history import launcher
 from tests.integration.clusters import end, free_ports
-from tests.sqs.speaker import Refused, arn, redrive, refused, speaking
+from tests.protocols.amqp.client import until
+from tests.protocols.sqs.speaker import Refused, arn, redrive, refused, speaking
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 

@@ -11,10 +11,10 @@ import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster, SupervisorError
-from raftmq.client.membership import CoordinatorCalls
+from raftmq.client._consume.membership import CoordinatorCalls
 from raftmq.config import ClusterConfig
 from raftmq.errors import RaftmqError, UnknownGroup
-from raftmq.testkit import launcher
+from raftmq.testing.history import launcher
 from raftmq.v1 import groups_pb2
 from tests.integration.links import Links
 

@@ -6,8 +6,8 @@ import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
 from raftmq.errors import InvalidArgument, MessageTooLarge, NotEnoughReplicas, UnexpectedVersion
-from raftmq.ids import NodeId
 from tests.integration.workload import until
 
 pytestmark = pytest.mark.integration

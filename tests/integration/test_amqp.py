@@ -12,8 +12,8 @@ from pamqp.commands import Basic, Channel, Exchange, Queue
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client.temporary_queues import TemporaryQueue
-from raftmq.ids import NodeId
-from tests.amqp.client import Closed, connected, dialled, refusal, until
+from raftmq.common.ids import NodeId
+from tests.protocols.amqp.client import Closed, connected, dialled, refusal, until
 
 pytestmark = pytest.mark.integration
 

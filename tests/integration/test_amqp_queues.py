@@ -13,7 +13,7 @@ import pytest
 from pamqp.commands import Basic, Channel, Exchange, Queue, Tx
 
 from raftmq.cli.supervisor import LocalCluster
-from tests.amqp.client import Client, connected, refusal, until
+from tests.protocols.amqp.client import Client, connected, refusal, until
 
 pytestmark = pytest.mark.integration
 

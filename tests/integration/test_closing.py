@@ -14,8 +14,8 @@ from confluent_kafka import Consumer, KafkaError, Producer
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster, SupervisorError
+from raftmq.common.ids import NodeId
 from raftmq.config import dump, load
-from raftmq.ids import NodeId
 from tests.cli.conftest import Command, raftmq_command
 from tests.integration.clusters import configuration, end
 from tests.integration.workload import until

@@ -9,8 +9,8 @@ import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
-from raftmq.ids import NodeId
-from raftmq.storage.verify import verify
+from raftmq.common.ids import NodeId
+from raftmq.node.storage.verify import verify
 from tests.integration.workload import until
 
 pytestmark = pytest.mark.integration

@@ -13,8 +13,8 @@ import pytest
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client.group_consumer import GroupConsumer
+from raftmq.common.ids import NodeId
 from raftmq.errors import GroupNotEmpty, UnknownGroup
-from raftmq.ids import NodeId
 from tests.integration.workload import until
 
 pytestmark = pytest.mark.integration

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftmq.cli.supervisor import LocalCluster
-from raftmq.ids import NodeId
+from raftmq.common.ids import NodeId
 from tests.integration.workload import TOPIC, Workload, until
 
 pytestmark = pytest.mark.integration

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
 from raftmq.errors import RaftmqError
-from raftmq.ids import NodeId
-from raftmq.storage.keys import Family, pair_key
-from raftmq.storage.rocks import RocksStore
-from raftmq.storage.verify import verify
+from raftmq.node.storage.keys import Family, pair_key
+from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.verify import verify
 from tests.integration.workload import Workload, until
 
 pytestmark = [pytest.mark.integration, pytest.mark.new_nodes]

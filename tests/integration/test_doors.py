@@ -31,28 +31,28 @@ from grpc import aio
 from pamqp.commands import Basic
 
 import raftmq
-from raftmq.amqp import methods as amqp
-from raftmq.broker.methods import full_name, services
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import AccessKey
+from raftmq.common.ids import NodeId
+from raftmq.common.tls.authority import Authority
 from raftmq.config import load
 from raftmq.config.certificates import Folder, make
-from raftmq.console.pages import Console
-from raftmq.ids import NodeId
+from raftmq.core.records.wire import varint
 from raftmq.internal.v1 import peer_pb2
-from raftmq.kafka.answering import SIGNING_IN
-from raftmq.kafka.api import ApiKey
-from raftmq.kafka.messages import APIS
-from raftmq.observe.observed import NodeParts
-from raftmq.observe.pages import Pages
-from raftmq.records.wire import varint
-from raftmq.rpc.interceptor import CallCounts
-from raftmq.sqs import operations as sqs
-from raftmq.sqs.sns import operations as sns
-from raftmq.tls.authority import Authority
-from tests.amqp.client import Closed, dialled
+from raftmq.node.broker.dispatch.methods import full_name, services
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.protocols.amqp import methods as amqp
+from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.messages import APIS
+from raftmq.protocols.kafka.request_handler import SIGNING_IN
+from raftmq.protocols.sqs import operations as sqs
+from raftmq.protocols.sqs.sns import operations as sns
+from raftmq.server.console.pages import Console
+from raftmq.server.observe.observed import NodeParts
+from raftmq.server.observe.pages import Pages
+from tests.common.tls.files import write_client
 from tests.integration.clusters import end, free_ports
-from tests.tls.files import write_client
+from tests.protocols.amqp.client import Closed, dialled
 
 pytestmark = pytest.mark.integration
 

@@ -10,11 +10,11 @@ import pytest
 from grpc import aio
 
 import raftmq
-from raftmq import status
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client.publishing import ROUTING_KEY
+from raftmq.common import grpc_status
+from raftmq.common.ids import NodeId
 from raftmq.errors import Outcome, Unroutable
-from raftmq.ids import NodeId
 from raftmq.v1 import exchanges_pb2, exchanges_pb2_grpc, types_pb2
 from tests.integration.workload import until
 
@@ -87,7 +87,7 @@ async def test_each_topic_tells_for_itself_and_a_restart_forgets_nothing(cluster
 
         await until(only_the_other_takes_it)
         lost, taken = (await _publish(cluster, other, message_id="half")).results
-        assert status.from_message(lost.error).retriable
+        assert grpc_status.from_message(lost.error).retriable
         assert taken.partitions[0].receipt.duplicate
 
         await cluster.start(NodeId(victim))

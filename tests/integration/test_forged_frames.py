@@ -1,9 +1,9 @@
 """Real nodes, and somebody at the port for nodes who knows the cluster's id: what cannot be right changes nothing.
 
-What each kind of message is refused for is tested where it is refused (tests/rpc/test_codec_hostile.py, tests/raft,
-tests/replica/test_manager.py). Here the whole way is: bytes on a stream of gRPC, to a process that leads and follows.
-Snapshots cannot be pushed at a node, it fetches them: their parts are forged in tests/replica/test_snapshots.py and
-tests/rpc/test_snapshots.py.
+What each kind of message is refused for is tested where it is refused (tests/node/transport/test_codec_hostile.py,
+tests/core/raft, tests/node/replica/test_manager.py). Here the whole way is: bytes on a stream of gRPC, to a process
+that leads and follows. Snapshots cannot be pushed at a node, it fetches them: their parts are forged in
+tests/node/replica/test_snapshots.py and tests/node/transport/test_snapshots.py.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from grpc import aio
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client
 from raftmq.client.types import ReplicaDescription
-from raftmq.ids import NodeId
+from raftmq.common.ids import NodeId
+from raftmq.core.raft.node import TERM_JUMP_MAX
+from raftmq.core.records.entry import LogEntry
 from raftmq.internal.v1 import peer_pb2
-from raftmq.raft.node import TERM_JUMP_MAX
-from raftmq.records.entry import LogEntry
 from tests.integration.workload import TOPIC, Workload, until
-from tests.observe.asking import page
-from tests.rpc.nodes import entry, hello, open_stream
+from tests.node.transport.nodes import entry, hello, open_stream
+from tests.server.observe.asking import page
 
 pytestmark = [pytest.mark.integration, pytest.mark.new_nodes]
 

@@ -17,14 +17,14 @@ from pamqp.commands import Basic, Exchange
 
 import raftmq
 from raftmq import config
-from raftmq.cli.rabbitmq.definitions import Definitions
-from raftmq.cli.rabbitmq.importing import carry_out
-from raftmq.cli.rabbitmq.plan import plan_of
+from raftmq.cli.commands.rabbitmq.definitions import Definitions
+from raftmq.cli.commands.rabbitmq.importing import carry_out
+from raftmq.cli.commands.rabbitmq.plan import plan_of
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.errors import DeadlineExceeded, Outcome
-from tests.amqp.client import Client, connected, until
 from tests.cli.conftest import Command, against, closed_address, raftmq_command
 from tests.integration import clusters
+from tests.protocols.amqp.client import Client, connected, until
 from tests.rabbitmq.exports import SHOP, policy
 
 __all__ = ["closed_address", "raftmq_command"]

@@ -14,11 +14,11 @@ from grpc import StatusCode, aio
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client
-from raftmq.client.commits import CommitMode
+from raftmq.client._consume.commits import CommitMode
+from raftmq.client._consume.membership import Partition
 from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.membership import Partition
+from raftmq.common.ids import NodeId
 from raftmq.errors import FencedMember, PreconditionFailed, StaleMember
-from raftmq.ids import NodeId
 from raftmq.v1 import groups_pb2, groups_pb2_grpc
 from tests.integration.workload import until
 

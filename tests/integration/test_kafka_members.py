@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
-from raftmq.ids import NodeId
+from raftmq.common.ids import NodeId
 from tests.integration.test_kafka import WAIT_S, produce, settings
 from tests.integration.workload import until
 

@@ -18,8 +18,8 @@ import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
-from raftmq.ids import NodeId
-from raftmq.records.batch import partition_for_key
+from raftmq.common.ids import NodeId
+from raftmq.core.records.batch import partition_for_key
 from tests.integration.toolchains import DESCRIPTORS, ROOT, copied, fetched, tool
 
 pytestmark = pytest.mark.integration

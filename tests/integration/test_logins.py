@@ -32,18 +32,18 @@ from pamqp.commands import Queue
 from yarl import URL
 
 import raftmq
-from raftmq.cli.bench.connecting import dialled
+from raftmq.cli.commands.bench.connecting import dialled
 from raftmq.cli.runtime import TLS_VARIABLE
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.client._net.login import read_password
 from raftmq.client.access_rules import AccessRule
-from raftmq.client.login import read_password
+from raftmq.common.tls.pem import blocks
 from raftmq.config import ClusterConfig, dump, load
 from raftmq.errors import PermissionDenied, Unauthenticated
-from raftmq.tls.pem import blocks
 from raftmq.v1 import access_pb2, access_pb2_grpc
-from tests.amqp import client as amqp
 from tests.integration.clusters import configuration, end
-from tests.sqs.amazon import Amazon, queue_arn, refused
+from tests.protocols.amqp import client as amqp
+from tests.protocols.sqs.amazon import Amazon, queue_arn, refused
 
 pytestmark = pytest.mark.integration
 

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.chaos import disks
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
 from raftmq.errors import DeadlineExceeded, StorageFull
-from raftmq.ids import NodeId
+from raftmq.testing.chaos import disks
 from tests.integration.clusters import configuration
 from tests.integration.workload import TOPIC, Workload, until
 

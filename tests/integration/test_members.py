@@ -13,13 +13,13 @@ from confluent_kafka.admin import AdminClient
 
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client.types import OperationDescription
+from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, dump
 from raftmq.config.models import NodeEntry
 from raftmq.errors import PreconditionFailed
-from raftmq.ids import NodeId
 from tests.integration.clusters import configuration, free_ports
 from tests.integration.workload import TOPIC, Workload, until
-from tests.observe.asking import page
+from tests.server.observe.asking import page
 
 pytestmark = pytest.mark.integration
 

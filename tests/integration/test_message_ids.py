@@ -10,8 +10,8 @@ from grpc import aio
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
 from raftmq.errors import InvalidArgument
-from raftmq.ids import NodeId
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.integration.workload import until
 

@@ -23,18 +23,18 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig, dump
 from raftmq.config.models import NodeEntry
+from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.errors import OverflowDropped, QueueFull, QuotaExceeded, RaftmqError
-from raftmq.ids import NodeId
-from raftmq.metadata.features import CLUSTER_VERSION
-from raftmq.observe.metrics import CATALOGUE
-from raftmq.replica.driver import SystemClock
+from raftmq.node.replica.driver import SystemClock
+from raftmq.server.observe.metrics import CATALOGUE
 from raftmq.settings import OverflowPolicy
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.integration.clusters import free_ports
 from tests.integration.workload import TOPIC, Workload, until
-from tests.observe.asking import page
+from tests.server.observe.asking import page
 
 pytestmark = [pytest.mark.integration, pytest.mark.new_nodes]
 

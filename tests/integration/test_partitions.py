@@ -7,9 +7,9 @@ from grpc import aio
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
+from raftmq.core.records.batch import make_batch
 from raftmq.errors import DeadlineExceeded, Outcome, RaftmqError
-from raftmq.ids import NodeId
-from raftmq.records.batch import make_batch
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.integration.links import Links
 from tests.integration.workload import TOPIC, UNKNOWN, Workload, until

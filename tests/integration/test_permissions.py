@@ -18,20 +18,20 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc import aio
 
 import raftmq
-from raftmq.access.audit import FILE
-from raftmq.broker.authorizer import NEEDS, Need
-from raftmq.broker.methods import full_name, services
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client.access_rules import OPERATIONS, RESOURCES, AccessRule
+from raftmq.common.auth.audit import FILE
+from raftmq.common.tls.authority import Authority
 from raftmq.config import dump, load
+from raftmq.core.records.batch import make_batch
 from raftmq.errors import PermissionDenied, RaftmqError, UnknownTopic
-from raftmq.records.batch import make_batch
-from raftmq.tls.authority import Authority
+from raftmq.node.broker.dispatch.methods import full_name, services
+from raftmq.node.broker.security.authorizer import NEEDS, Need
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, queue_pb2, types_pb2
-from tests.broker.test_authorizer import fill
+from tests.common.tls.files import write_client
 from tests.integration.clusters import configuration, end
+from tests.node.broker.test_authorizer import fill
 from tests.statuses import error_of
-from tests.tls.files import write_client
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 

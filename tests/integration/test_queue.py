@@ -19,8 +19,8 @@ from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client
 from raftmq.client.queue import QueueMessage
 from raftmq.client.queue_admin import QueueSettings
+from raftmq.common.ids import NodeId
 from raftmq.errors import LeaseExpired, UnknownQueueGroup
-from raftmq.ids import NodeId
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, queue_pb2, queue_pb2_grpc, types_pb2
 from tests.integration.test_exchanges import example
 from tests.integration.test_thin_client import refusal

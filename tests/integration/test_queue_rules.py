@@ -18,8 +18,8 @@ from raftmq.client.queue import QueueMessage, QueueWorker
 from raftmq.client.queue_admin import QueueCounts, QueueSettings
 from raftmq.client.retry import may_retry_read
 from raftmq.client.types import NewRecord
+from raftmq.common.ids import NodeId
 from raftmq.errors import Outcome, QueueFull, QueuePaused, Unavailable
-from raftmq.ids import NodeId
 from raftmq.v1 import broker_pb2, monitoring_pb2, queue_pb2, types_pb2
 from tests.integration.test_observe import CLOCK, over_all, scrape, total
 from tests.integration.workload import until

@@ -12,11 +12,11 @@ import pytest
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client
-from raftmq.client.connection import NodeChannel
+from raftmq.client._net.connection import NodeChannel
+from raftmq.common.ids import NodeId
 from raftmq.config import ClusterConfig
 from raftmq.config.models import Limits, NodeEntry
 from raftmq.errors import MemoryPressure, Outcome, QuotaExceeded, RaftmqError
-from raftmq.ids import NodeId
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.integration.clusters import end, free_ports
 from tests.integration.test_observe import over_all, scrape, total

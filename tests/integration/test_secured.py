@@ -15,12 +15,12 @@ import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
+from raftmq.common.tls.authority import Authority
 from raftmq.config import dump, load
 from raftmq.errors import TlsFailed
-from raftmq.ids import NodeId
-from raftmq.tls.authority import Authority
+from tests.common.tls.files import write_client
 from tests.integration.clusters import configuration, end
-from tests.tls.files import write_client
 
 pytestmark = pytest.mark.integration
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
 from raftmq.config.models import Limits
 from raftmq.errors import RaftmqError
-from raftmq.ids import NodeId
 from tests.integration.clusters import configuration, end
 from tests.integration.workload import TOPIC, Workload, until
 

@@ -14,11 +14,11 @@ from botocore.exceptions import ClientError
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
+from raftmq.common.ids import NodeId
 from raftmq.errors import PreconditionFailed
-from raftmq.ids import NodeId
-from tests.amqp import client as amqp
 from tests.integration.test_exchanges import example
-from tests.sqs.amazon import Amazon, queue_arn, refused
+from tests.protocols.amqp import client as amqp
+from tests.protocols.sqs.amazon import Amazon, queue_arn, refused
 
 pytestmark = pytest.mark.integration
 

@@ -14,11 +14,11 @@ import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
-from raftmq.ids import NodeId
-from tests.amqp.client import connected, until
+from raftmq.common.ids import NodeId
 from tests.integration.test_exchanges import EXAMPLES
 from tests.integration.test_kafka_suites import run
-from tests.sqs.speaker import Json, Speaker, arn, entries, metric, redrive, refused, speaking
+from tests.protocols.amqp.client import connected, until
+from tests.protocols.sqs.speaker import Json, Speaker, arn, entries, metric, redrive, refused, speaking
 
 pytestmark = pytest.mark.integration
 

@@ -11,14 +11,14 @@ import pytest
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import AccessRule
+from raftmq.common.tls.authority import Authority
 from raftmq.config import load
 from raftmq.config.certificates import Folder, make
-from raftmq.sqs.label import label_of
-from raftmq.tls.authority import Authority
+from raftmq.protocols.sqs.label import label_of
+from tests.common.tls.files import write_client
 from tests.integration.clusters import end, free_ports
 from tests.integration.test_sqs import bodies, comes_to, status_of
-from tests.sqs.speaker import Speaker, arn, redrive, refused, speaking
-from tests.tls.files import write_client
+from tests.protocols.sqs.speaker import Speaker, arn, redrive, refused, speaking
 
 pytestmark = pytest.mark.integration
 

@@ -10,7 +10,7 @@ from confluent_kafka import KafkaError, Producer
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
-from raftmq.ids import NodeId
+from raftmq.common.ids import NodeId
 from tests.integration.test_exchanges import example
 from tests.integration.test_kafka import settings
 from tests.integration.workload import until

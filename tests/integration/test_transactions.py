@@ -15,8 +15,8 @@ import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client
 from raftmq.client.queue import QueueMessage
+from raftmq.common.ids import NodeId
 from raftmq.errors import FencedProducer, RaftmqError
-from raftmq.ids import NodeId
 from tests.integration.test_exchanges import example
 from tests.integration.workload import until
 

@@ -9,13 +9,13 @@ import pytest
 
 import raftmq
 from raftmq import config
-from raftmq.backup.contents import open_backup
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client
-from raftmq.controller.truncation import LOG_BYTES_MAX
+from raftmq.common.ids import CONTROLLER_GROUP, NodeId
+from raftmq.core.metadata.exchanges import LABEL_BYTES_MAX
 from raftmq.errors import PreconditionFailed
-from raftmq.ids import CONTROLLER_GROUP, NodeId
-from raftmq.metadata.exchanges import LABEL_BYTES_MAX
+from raftmq.node.backup.contents import open_backup
+from raftmq.node.controller.truncation import LOG_BYTES_MAX
 from tests.integration.clusters import configuration, end
 from tests.integration.test_backups import command
 

@@ -12,10 +12,10 @@ import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import RaftmqError
-from raftmq.testkit.history import FinalLog, History
-from raftmq.testkit.properties.bounds import Bounds
-from raftmq.testkit.properties.order import producer_order
-from raftmq.testkit.properties.records import no_duplicate, no_lost_write
+from raftmq.testing.history.history import FinalLog, History
+from raftmq.testing.history.properties.bounds import Bounds
+from raftmq.testing.history.properties.order import producer_order
+from raftmq.testing.history.properties.records import no_duplicate, no_lost_write
 
 TOPIC = "orders"
 KEYS = 31

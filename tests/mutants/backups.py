@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from raftmq.backup import restoring
-from raftmq.backup.cut import ConsistentCut
-from raftmq.backup.outcomes import Outcomes
+from raftmq.node.backup import restoring
+from raftmq.node.backup.cut import ConsistentCut
+from raftmq.node.backup.outcomes import Outcomes
 from tests.mutants.table import Patch, mutant
 
 AREA = "backups"
-TRANSACTIONS = "tests/backup/test_transactions.py"
+TRANSACTIONS = "tests/node/backup/test_transactions.py"
 
 
 @mutant(AREA, TRANSACTIONS, "test_a_decision_counts_before_any_participant_has_its_marker")

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.client import sender
-from raftmq.client.accumulator import ProducerBatch
-from raftmq.client.fetcher import PartitionFetcher
+from raftmq.client._consume.fetcher import PartitionFetcher
+from raftmq.client._produce import sender
+from raftmq.client._produce.accumulator import ProducerBatch
+from raftmq.client._produce.sender import PartitionSender
 from raftmq.client.retry import with_outcome
-from raftmq.client.sender import PartitionSender
 from raftmq.client.types import RecordReceipt
 from raftmq.errors import Outcome
 from tests.mutants.table import Patch, instead, mutant

@@ -5,24 +5,25 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raftmq.controller import reconciler
-from raftmq.replica import checkpoints, compaction
-from raftmq.replica.base import FoldOrder
-from raftmq.replica.depth import ConsumedPositions
-from raftmq.replica.folding import Folding
-from raftmq.replica.hidden import HiddenOffsets
-from raftmq.replica.log import LogEnd
+from raftmq.node.controller import reconciler
+from raftmq.node.replica import clock_checkpoints
+from raftmq.node.replica.compaction import policy
+from raftmq.node.replica.compaction.cleaner import Folding
+from raftmq.node.replica.compaction.segment import FoldOrder
+from raftmq.node.replica.hidden_offsets import HiddenOffsets
+from raftmq.node.replica.leader.depth import ConsumedPositions
+from raftmq.node.replica.log import LogEnd
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "compaction"
-TIMERS = "tests/replica/test_timers.py"
-READING = "tests/replica/test_compacted_reading.py"
+TIMERS = "tests/node/replica/test_timers.py"
+READING = "tests/node/replica/test_compacted_reading.py"
 
 
 @mutant(AREA)
 def deletions_go_at_once(patch: Patch) -> None:
     """A deletion goes with the next compaction, however long its topic keeps them"""
-    patch.setattr(compaction, "old_deletions", lambda fold, *times: fold.before)
+    patch.setattr(policy, "old_deletions", lambda fold, *times: fold.before)
 
 
 @mutant(AREA)
@@ -36,7 +37,7 @@ def aborted_records_replace(patch: Patch) -> None:
 
 @mutant(
     AREA,
-    "tests/replica/test_compacted_queues.py",
+    "tests/node/replica/test_compacted_queues.py",
     "test_acknowledgements_remove_nothing_while_the_topic_is_compacted",
 )
 def acks_remove_compacted_keys(patch: Patch) -> None:
@@ -63,7 +64,7 @@ def newest_batch_never_compacted(patch: Patch) -> None:
     patch.setattr(reconciler, "COMPACTED_END", 1 << 30)
 
 
-@mutant(AREA, "tests/replica/test_hidden.py", "test_an_aborted_transaction_adds_no_records_bytes_or_age")
+@mutant(AREA, "tests/node/replica/test_hidden.py", "test_an_aborted_transaction_adds_no_records_bytes_or_age")
 def aborted_records_count_as_depth(patch: Patch) -> None:
     """Aborted records and transaction markers count against depth limits"""
     patch.setattr(HiddenOffsets, "add", lambda self, entry: None)
@@ -90,4 +91,4 @@ def timers_run_without_a_leader(patch: Patch) -> None:
 @mutant(AREA, TIMERS, "test_repeated_restarts_of_all_nodes_do_not_stop_a_lease")
 def no_clock_checkpoints(patch: Patch) -> None:
     """An idle leader never writes its log tick, so that repeated restarts stop all timers"""
-    patch.setattr(checkpoints, "UNRECORDED_MIN_MS", 1 << 40)
+    patch.setattr(clock_checkpoints, "UNRECORDED_MIN_MS", 1 << 40)

@@ -4,24 +4,24 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftmq.ids import LogIndex, Tick
-from raftmq.raft import membership
-from raftmq.raft.core import Core
-from raftmq.raft.follower import Follower
-from raftmq.raft.leader import Leader, ReadRounds
-from raftmq.raft.log_terms import Durability
-from raftmq.raft.membership import quorum_value
-from raftmq.raft.messages import AppendEntries, AppendReply, TimeoutNow
-from raftmq.raft.node import RaftNode
-from raftmq.raft.types import EntryKind
-from raftmq.replica.leadership import Barriers
+from raftmq.common.ids import LogIndex, Tick
+from raftmq.core.raft import membership
+from raftmq.core.raft.core import Core
+from raftmq.core.raft.follower import Follower
+from raftmq.core.raft.leader import Leader, ReadRounds
+from raftmq.core.raft.log_terms import Durability
+from raftmq.core.raft.membership import quorum_value
+from raftmq.core.raft.messages import AppendEntries, AppendReply, TimeoutNow
+from raftmq.core.raft.node import RaftNode
+from raftmq.core.raft.types import EntryKind
+from raftmq.node.replica.liveness.leadership import Barriers
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "consensus"
-MEMBERSHIP = "tests/raft/paper/test_6_membership.py"
-PREVOTE = "tests/raft/paper/test_dissertation_9_6_prevote.py"
-REPLICATION = "tests/raft/paper/test_5_3_replication.py"
-TRANSFER = "tests/raft/paper/test_dissertation_3_10_transfer.py"
+MEMBERSHIP = "tests/core/raft/paper/test_6_membership.py"
+PREVOTE = "tests/core/raft/paper/test_dissertation_9_6_prevote.py"
+REPLICATION = "tests/core/raft/paper/test_5_3_replication.py"
+TRANSFER = "tests/core/raft/paper/test_dissertation_3_10_transfer.py"
 
 
 @mutant(AREA)
@@ -108,14 +108,16 @@ def keep_what_conflicts(patch: Patch) -> None:
             take(self, entry)
 
 
-@mutant(AREA, "tests/raft/test_checklist.py", "test_item_21_a_follower_commits_no_further_than_the_message_verified")
+@mutant(
+    AREA, "tests/core/raft/test_checklist.py", "test_item_21_a_follower_commits_no_further_than_the_message_verified"
+)
 def commit_beyond_verified(patch: Patch) -> None:
     """A follower commits its own end as soon as the leader's commit index is there."""
     commit = Follower._commit
     patch.setattr(Follower, "_commit", lambda self, leader, verified: commit(self, leader, self.core.log.last))
 
 
-@mutant(AREA, "tests/raft/paper/test_5_1_terms.py", "test_5_1_every_other_message_of_an_older_term_is_dropped")
+@mutant(AREA, "tests/core/raft/paper/test_5_1_terms.py", "test_5_1_every_other_message_of_an_older_term_is_dropped")
 def match_index_from_an_older_term(patch: Patch) -> None:
     """An answer to an append of an earlier term counts in this one."""
 
@@ -156,7 +158,9 @@ def leader_rewrites_its_log(patch: Patch) -> None:
         start(self)
 
 
-@mutant(AREA, "tests/raft/test_durability.py", "test_a_late_mark_does_not_vouch_for_entries_that_were_written_anew")
+@mutant(
+    AREA, "tests/core/raft/test_durability.py", "test_a_late_mark_does_not_vouch_for_entries_that_were_written_anew"
+)
 def old_mark_speaks_for_new_entries(patch: Patch) -> None:
     """A sync that was begun before a truncation vouches for what was appended after it."""
 
@@ -166,13 +170,13 @@ def old_mark_speaks_for_new_entries(patch: Patch) -> None:
     patch.setattr(Durability, "truncated", truncated)
 
 
-@mutant(AREA, "tests/replica/test_host.py", "test_the_latest_offset_needs_a_quorum")
+@mutant(AREA, "tests/node/replica/test_host.py", "test_the_latest_offset_needs_a_quorum")
 def read_without_a_quorum(patch: Patch) -> None:
     """A leader takes its own word for being one."""
     patch.setattr(Barriers, "barrier", lambda self, group, now, done: done(True))
 
 
-@mutant(AREA, "tests/raft/paper/test_8_reads.py", "test_8_an_answer_to_an_earlier_round_confirms_nothing_newer")
+@mutant(AREA, "tests/core/raft/paper/test_8_reads.py", "test_8_an_answer_to_an_earlier_round_confirms_nothing_newer")
 def read_round_reused(patch: Patch) -> None:
     """An answer to an earlier round confirms reads that were asked for after it."""
     confirm = ReadRounds.confirm
@@ -236,7 +240,7 @@ def payload_lost_on_resend(patch: Patch) -> None:
         return message
 
 
-@mutant(AREA, "tests/raft/test_checklist.py", "test_item_19_never_truncate_what_is_committed")
+@mutant(AREA, "tests/core/raft/test_checklist.py", "test_item_19_never_truncate_what_is_committed")
 def cut_what_is_committed(patch: Patch) -> None:
     """A follower takes away what is committed when somebody who calls itself the leader has something else."""
 
@@ -246,7 +250,9 @@ def cut_what_is_committed(patch: Patch) -> None:
         truncate(self, index)
 
 
-@mutant(AREA, "tests/raft/test_checklist.py", "test_item_39_a_transfer_stops_proposals_catches_up_and_gives_up_in_time")
+@mutant(
+    AREA, "tests/core/raft/test_checklist.py", "test_item_39_a_transfer_stops_proposals_catches_up_and_gives_up_in_time"
+)
 def transfer_never_given_up(patch: Patch) -> None:
     """A leader whose successor never takes over refuses records for ever."""
 

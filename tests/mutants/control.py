@@ -6,20 +6,20 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any
 
-from raftmq.controller import reconciler
-from raftmq.controller.control_loop import Sessions
-from raftmq.controller.controller import Controller
-from raftmq.controller.decisions import Decisions
-from raftmq.controller.reconciler import ReplayProgress
-from raftmq.metadata import topics
-from raftmq.raft.types import Role
-from raftmq.replica.leadership import LeaderTable
-from raftmq.replica.local_partitions import LocalPartitions
+from raftmq.core.metadata import topics
+from raftmq.core.raft.types import Role
+from raftmq.node.controller import reconciler
+from raftmq.node.controller.control_loop import Sessions
+from raftmq.node.controller.controller import Controller
+from raftmq.node.controller.decisions import Decisions
+from raftmq.node.controller.reconciler import ReplayProgress
+from raftmq.node.replica.liveness.leadership import LeaderTable
+from raftmq.node.replica.local_partitions import LocalPartitions
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "controller"
-DECISIONS_IN_ORDER = "tests/controller/test_decisions_in_order.py"
-LEADING = "tests/replica/test_leading.py"
+DECISIONS_IN_ORDER = "tests/node/controller/test_decisions_in_order.py"
+LEADING = "tests/node/replica/test_leading.py"
 
 
 @mutant(AREA, DECISIONS_IN_ORDER, "test_a_caller_that_goes_away_does_not_hold_up_the_next_one")
@@ -28,19 +28,21 @@ def decide_on_an_old_image(patch: Patch) -> None:
     patch.setattr(Decisions, "_is_caught_up", staticmethod(lambda group: True))
 
 
-@mutant(AREA, "tests/controller/test_reconciler.py", "test_an_image_that_is_replayed_after_a_restart_moves_nothing")
+@mutant(
+    AREA, "tests/node/controller/test_reconciler.py", "test_an_image_that_is_replayed_after_a_restart_moves_nothing"
+)
 def reconcile_by_the_past(patch: Patch) -> None:
     """Replicas are created and removed while the log of the metadata is still being replayed."""
     patch.setattr(ReplayProgress, "is_current", lambda self: True)
 
 
-@mutant(AREA, "tests/controller/test_reconciler.py", "test_metadata_is_current_once_the_controller_has_spoken")
+@mutant(AREA, "tests/node/controller/test_reconciler.py", "test_metadata_is_current_once_the_controller_has_spoken")
 def deny_topics_while_replaying(patch: Patch) -> None:
     """A node says that a topic does not exist before it has learnt which topics there are."""
     patch.setattr(Controller, "is_current", lambda self: True)
 
 
-@mutant(AREA, "tests/controller/test_reconciler.py", "test_replicas_come_and_go_with_their_topic")
+@mutant(AREA, "tests/node/controller/test_reconciler.py", "test_replicas_come_and_go_with_their_topic")
 def deleted_replicas_stay(patch: Patch) -> None:
     """A node keeps its replica of a topic that was deleted."""
     patch.setattr(reconciler, "_is_gone", lambda group_id, image: False)
@@ -79,7 +81,7 @@ def name_not_looked_up(patch: Patch) -> None:
         return create(replace(image, topics=others), wish, policy)
 
 
-@mutant(AREA, "tests/controller/test_sessions.py", "test_a_silent_node_is_fenced_and_unfenced_when_it_is_heard")
+@mutant(AREA, "tests/node/controller/test_sessions.py", "test_a_silent_node_is_fenced_and_unfenced_when_it_is_heard")
 def nobody_is_unfenced(patch: Patch) -> None:
     """A node that comes back stays fenced."""
     observe = Sessions.observe

@@ -24,8 +24,8 @@ from types import FrameType
 
 import pytest
 
-from raftmq.sim.batch import source_hash
-from raftmq.sim.simulation import run_seed
+from raftmq.testing.sim.batch import source_hash
+from raftmq.testing.sim.simulation import run_seed
 from tests.mutants.table import Mutant, all_mutants
 
 ROOT = Path(__file__).parent.parent.parent

@@ -5,21 +5,21 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftmq.client.commits import CommitMetadata, Commits, Owned
+from raftmq.client._consume.commits import CommitMetadata, Commits, Owned
+from raftmq.client._consume.membership import Partition
 from raftmq.client.group_consumer import GroupConsumer
-from raftmq.client.membership import Partition
 from raftmq.client.retry import OutcomeTracker
-from raftmq.consumer_groups import rows
-from raftmq.consumer_groups.group import ConsumerGroup
-from raftmq.consumer_groups.types import Ownership
+from raftmq.core.consumer_groups import rows
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.types import Ownership
 from raftmq.errors import RaftmqError
-from raftmq.replica.depth import ConsumedPositions
-from raftmq.replica.log_maintenance import LogMaintenance
+from raftmq.node.replica.leader.depth import ConsumedPositions
+from raftmq.node.replica.log_maintenance import LogMaintenance
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "consumer groups"
-GROUPS_MACHINE = "tests/consumer_groups/test_groups_machine.py"
-POSITIONS = "tests/coordinator/test_positions.py"
+GROUPS_MACHINE = "tests/core/consumer_groups/test_groups_machine.py"
+POSITIONS = "tests/node/coordinator/test_positions.py"
 REBALANCING = "tests/client/test_rebalancing.py"
 
 
@@ -75,7 +75,11 @@ def commit_surely_failed(patch: Patch) -> None:
     patch.setattr(OutcomeTracker, "of", lambda self, error: error)
 
 
-@mutant(AREA, "tests/sim/test_memberships.py", "test_members_come_and_go_while_coordinators_die_and_forget_their_logs")
+@mutant(
+    AREA,
+    "tests/testing/sim/test_memberships.py",
+    "test_members_come_and_go_while_coordinators_die_and_forget_their_logs",
+)
 def groups_never_trimmed(patch: Patch) -> None:
     """A topic without limits keeps everything, the log of consumer groups too."""
     propose = LogMaintenance._propose

@@ -6,20 +6,20 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from raftmq.common.ids import GroupId, Offset
+from raftmq.core.metadata import events
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.partition import commands, producers
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.message_ids import MessageIdOverlay, MessageIdTable, NamedBatch
+from raftmq.core.partition.producers import APPEND, Duplicate, LogPosition, ProducerOverlay, ProducerTable, SentBatch
+from raftmq.core.records.state import PoisonEntry
 from raftmq.errors import FencedProducer, OutOfOrderSequence, RaftmqError
-from raftmq.ids import GroupId, Offset
-from raftmq.metadata import events
-from raftmq.metadata.image import MetadataImage
-from raftmq.partition import commands, producers
-from raftmq.partition.machine import PartitionMachine
-from raftmq.partition.message_ids import MessageIdOverlay, MessageIdTable, NamedBatch
-from raftmq.partition.producers import APPEND, Duplicate, LogPosition, ProducerOverlay, ProducerTable, SentBatch
-from raftmq.records.state import PoisonEntry
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "state machines"
-DECISIONS = "tests/metadata/test_decisions.py"
-PARTITION_MACHINE = "tests/partition/test_partition_machine.py"
+DECISIONS = "tests/core/metadata/test_decisions.py"
+PARTITION_MACHINE = "tests/core/partition/test_partition_machine.py"
 
 
 def _decide(patch: Patch, deciding: Any) -> None:
@@ -42,7 +42,7 @@ def skip_deduplication(patch: Patch) -> None:
     _decide(patch, deciding)
 
 
-@mutant(AREA, "tests/partition/test_producers.py", "test_a_gap_is_out_of_order")
+@mutant(AREA, "tests/core/partition/test_producers.py", "test_a_gap_is_out_of_order")
 def gap_accepted(patch: Patch) -> None:
     """A batch is appended although the one before it is missing."""
     decide = producers.decide
@@ -56,7 +56,7 @@ def gap_accepted(patch: Patch) -> None:
     _decide(patch, deciding)
 
 
-@mutant(AREA, "tests/partition/test_producers.py", "test_an_older_epoch_is_fenced_whatever_its_sequence")
+@mutant(AREA, "tests/core/partition/test_producers.py", "test_an_older_epoch_is_fenced_whatever_its_sequence")
 def older_epoch_accepted(patch: Patch) -> None:
     """A producer that was fenced goes on."""
     decide = producers.decide
@@ -70,13 +70,13 @@ def older_epoch_accepted(patch: Patch) -> None:
     _decide(patch, deciding)
 
 
-@mutant(AREA, "tests/partition/test_overlay.py", "test_an_uncommitted_batch_already_counts")
+@mutant(AREA, "tests/core/partition/test_overlay.py", "test_an_uncommitted_batch_already_counts")
 def no_overlay(patch: Patch) -> None:
     """The leader forgets what it has appended and not yet committed."""
     patch.setattr(ProducerOverlay, "note", lambda self, batch, placement: None)
 
 
-@mutant(AREA, "tests/partition/test_overlay.py", "test_overlay_and_table_decide_as_one_table")
+@mutant(AREA, "tests/core/partition/test_overlay.py", "test_overlay_and_table_decide_as_one_table")
 def overlay_kept_after_applying(patch: Patch) -> None:
     """The leader's own view of its producers is never brought up to what was applied."""
     patch.setattr(ProducerOverlay, "_get", lambda self, producer_id, log_tick: self._states.get(producer_id))
@@ -88,7 +88,7 @@ def producers_expire_early(patch: Patch) -> None:
     patch.setattr(ProducerTable, "is_expired", lambda self, state, log_tick: log_tick - state.log_tick >= 100)
 
 
-@mutant(AREA, "tests/partition/test_producers.py", "test_a_batch_in_the_window_is_a_duplicate_with_its_original")
+@mutant(AREA, "tests/core/partition/test_producers.py", "test_a_batch_in_the_window_is_a_duplicate_with_its_original")
 def window_of_two(patch: Patch) -> None:
     """Only the last two batches of a producer are remembered."""
     patch.setattr(producers, "WINDOW", 2)

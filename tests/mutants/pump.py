@@ -6,26 +6,26 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from raftmq.ids import LogIndex
-from raftmq.partition.machine import PartitionMachine
-from raftmq.ports import PutReplica, StorageError, StorageStalled, TruncateFrom
-from raftmq.records import entry
-from raftmq.records.state import StateKind
-from raftmq.replica.driver import Driver
-from raftmq.replica.log import EntryCache
-from raftmq.replica.manager import ReplicaManager
-from raftmq.replica.partition_leader import PartitionLeader
-from raftmq.replica.replica import Replica
-from raftmq.replica.replication import ReadBack
-from raftmq.replica.rounds import RoundOutput
-from raftmq.storage.marker import Marker
-from raftmq.storage.memory import MemoryStore
+from raftmq.common.ids import LogIndex
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.records import entry
+from raftmq.core.records.state import StateKind
+from raftmq.node.interfaces import PutReplica, StorageError, StorageStalled, TruncateFrom
+from raftmq.node.replica.driver import Driver
+from raftmq.node.replica.leader.partition_leader import PartitionLeader
+from raftmq.node.replica.log import EntryCache
+from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.replication import ReadBack
+from raftmq.node.replica.rounds import RoundOutput
+from raftmq.node.storage.marker import Marker
+from raftmq.node.storage.memory import MemoryStore
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "pump and disk"
-MEMORY_STORE = "tests/storage/test_memory_store.py"
-REPLICATION = "tests/replica/test_replication.py"
-SUSPICION = "tests/storage/test_suspicion.py"
+MEMORY_STORE = "tests/node/storage/test_memory_store.py"
+REPLICATION = "tests/node/replica/test_replication.py"
+SUSPICION = "tests/node/storage/test_suspicion.py"
 
 
 @mutant(AREA)
@@ -84,7 +84,7 @@ def truncation_not_written(patch: Patch) -> None:
         return made, reads
 
 
-@mutant(AREA, "tests/replica/test_driver.py", "test_a_real_store_gets_the_same_calls")
+@mutant(AREA, "tests/node/replica/test_driver.py", "test_a_real_store_gets_the_same_calls")
 def no_sync(patch: Patch) -> None:
     """The storage thread reports what it has written, and not synced."""
 
@@ -145,14 +145,14 @@ def effects_ahead_of_the_log(patch: Patch) -> None:
                 del outbox.round.ops[at:]
 
 
-@mutant(AREA, "tests/replica/test_tail.py", "test_batches_below_the_tail_are_not_guessed")
+@mutant(AREA, "tests/node/replica/test_tail.py", "test_batches_below_the_tail_are_not_guessed")
 def tail_forgets_too_early(patch: Patch) -> None:
     """Entries leave the memory before the disk has them."""
     evict = EntryCache.evict
     patch.setattr(EntryCache, "evict", lambda self, budget, limit: evict(self, budget, LogIndex(1 << 60)))
 
 
-@mutant(AREA, "tests/replica/test_readback.py", "test_what_was_read_before_a_truncation_is_no_longer_in_the_log")
+@mutant(AREA, "tests/node/replica/test_readback.py", "test_what_was_read_before_a_truncation_is_no_longer_in_the_log")
 def read_back_survives_a_truncation(patch: Patch) -> None:
     """What was read from disk before a truncation is used after it."""
     patch.setattr(ReadBack, "truncated", lambda self: None)
@@ -172,7 +172,7 @@ def applied_before_committed(patch: Patch) -> None:
             core.commit_index = max(committed, core.applied_index)
 
 
-@mutant(AREA, "tests/records/test_entry.py", "test_no_damaged_row_is_taken_for_an_entry")
+@mutant(AREA, "tests/core/records/test_entry.py", "test_no_damaged_row_is_taken_for_an_entry")
 def checksums_not_compared(patch: Patch) -> None:
     """Whatever the disk gives back is taken for what was written."""
     real = entry.crc32c

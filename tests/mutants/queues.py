@@ -8,48 +8,48 @@ from dataclasses import replace
 from itertools import count
 from typing import Any
 
-from raftmq import status
-from raftmq.broker.queues import dead_letters
-from raftmq.broker.queues.admin import QueueAdminMethods
-from raftmq.broker.queues.dead_letters import DeadLetters
-from raftmq.client import settling
-from raftmq.client.key_runs import KeyRun
+from raftmq.client._queue import settling
+from raftmq.client._queue.key_runs import KeyRun
 from raftmq.client.queue_message import Lease as Holding
 from raftmq.client.queue_message import QueueMessage
 from raftmq.client.retry import OutcomeTracker
+from raftmq.common import grpc_status as status
+from raftmq.common.ids import LeaseId, Offset
+from raftmq.core.partition.message_ids import MessageIdOverlay, MessageIdTable
+from raftmq.core.partition.queues import ops, rows
+from raftmq.core.partition.queues.commands import DONE, Cancel, Redrive, Status
+from raftmq.core.partition.queues.group import Now, QueueCounter, QueueGroup
+from raftmq.core.partition.queues.leases import Lease, Leases
+from raftmq.core.partition.queues.machine import Queues
+from raftmq.core.partition.queues.offset_set import OffsetSet
+from raftmq.core.partition.queues.records import Parked
 from raftmq.errors import LeaseExpired, Outcome, OverflowDropped, QueueFull
-from raftmq.ids import LeaseId, Offset
-from raftmq.partition.message_ids import MessageIdOverlay, MessageIdTable
-from raftmq.partition.queues import ops, rows
-from raftmq.partition.queues.commands import DONE, Cancel, Redrive, Status
-from raftmq.partition.queues.group import Now, QueueCounter, QueueGroup
-from raftmq.partition.queues.leases import Lease, Leases
-from raftmq.partition.queues.machine import Queues
-from raftmq.partition.queues.offset_set import OffsetSet
-from raftmq.partition.queues.records import Parked
-from raftmq.replica.depth import Depth, Overflows
-from raftmq.replica.partition_leader import PartitionLeader, SettledBatches
-from raftmq.replica.queues.group_leader import QueueGroupLeader
-from raftmq.replica.queues.peek import Peeked, PeekRequest
-from raftmq.replica.queues.requests import PublishRequest, SettleRequest
-from raftmq.replica.queues.scope import LeaseScope
-from raftmq.replica.queues.sweeper import Sweeper
-from raftmq.replica.queues.worker_line import WorkerLine
+from raftmq.node.broker.queues import dead_letters
+from raftmq.node.broker.queues.admin import QueueAdminMethods
+from raftmq.node.broker.queues.dead_letters import DeadLetters
+from raftmq.node.replica.leader.depth import Depth, Overflows
+from raftmq.node.replica.leader.partition_leader import PartitionLeader, SettledBatches
+from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.peek import Peeked, PeekRequest
+from raftmq.node.replica.queues.requests import PublishRequest, SettleRequest
+from raftmq.node.replica.queues.scope import LeaseScope
+from raftmq.node.replica.queues.sweeper import Sweeper
+from raftmq.node.replica.queues.worker_line import WorkerLine
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "queues"
 SETTLING = "tests/client/test_settling.py"
-LEASES = "tests/partition/queues/test_leases.py"
-ORDER = "tests/partition/queues/test_order_and_time.py"
-LETTERS = "tests/broker/test_dead_letters.py"
-KEEPING = "tests/partition/queues/test_keeping.py"
-ON_TIME = "tests/broker/test_queue_losses.py"
-TURNS = "tests/broker/test_queue_turns.py"
-OWN = "tests/broker/test_own_leases.py"
-RUNS = "tests/sim/test_key_runs.py"
-IDS = "tests/broker/test_record_ids.py"
-TOGETHER = "tests/replica/test_verdicts_with_batch.py"
-STALE = "tests/broker/test_stale_handles.py"
+LEASES = "tests/core/partition/queues/test_leases.py"
+ORDER = "tests/core/partition/queues/test_order_and_time.py"
+LETTERS = "tests/node/broker/test_dead_letters.py"
+KEEPING = "tests/core/partition/queues/test_keeping.py"
+ON_TIME = "tests/node/broker/test_queue_losses.py"
+TURNS = "tests/node/broker/test_queue_turns.py"
+OWN = "tests/node/broker/test_own_leases.py"
+RUNS = "tests/testing/sim/test_key_runs.py"
+IDS = "tests/node/broker/test_record_ids.py"
+TOGETHER = "tests/node/replica/test_verdicts_with_batch.py"
+STALE = "tests/node/broker/test_stale_handles.py"
 
 
 @mutant(AREA, LEASES, "test_an_acknowledgement_after_the_lease_is_refused_for_that_record_only")
@@ -234,7 +234,7 @@ def published_without_its_verdicts(patch: Patch) -> None:
         return draft(self, batch, stamp, ())
 
 
-@mutant(AREA, "tests/replica/test_verdicts_with_batch.py", "test_neither_counts_where_the_lease_does_not")
+@mutant(AREA, "tests/node/replica/test_verdicts_with_batch.py", "test_neither_counts_where_the_lease_does_not")
 def published_on_a_lease_that_is_over(patch: Patch) -> None:
     """Nobody asks whether the verdicts that go with a batch will count."""
     patch.setattr(Queues, "objection", lambda self, settles, log_tick: "")
@@ -322,7 +322,9 @@ def letters_tried_once(patch: Patch) -> None:
         return await copy(self, partition, queue, tried.setdefault((self, partition, queue), OffsetSet()))
 
 
-@mutant(AREA, "tests/replica/test_queue_peek.py", "test_dead_letters_that_are_to_be_copied_come_with_their_own_records")
+@mutant(
+    AREA, "tests/node/replica/test_queue_peek.py", "test_dead_letters_that_are_to_be_copied_come_with_their_own_records"
+)
 def letter_of_another(patch: Patch) -> None:
     """Of several dead letters each is copied with the record of the first."""
 

@@ -5,22 +5,22 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from raftmq.common.ids import LogIndex, Tick
 from raftmq.errors import LeadershipLost, OffsetOutOfRange, Outcome
-from raftmq.ids import LogIndex, Tick
-from raftmq.ports import BatchRow
-from raftmq.replica.append import Ack, Acks, InSyncSet, PendingAck, PendingAppend
-from raftmq.replica.depth import DepthLimiter
-from raftmq.replica.liveness import NodeHeartbeats
-from raftmq.replica.local_partitions import LocalPartitions
-from raftmq.replica.log_maintenance import LogMaintenance, Retention
-from raftmq.replica.manager import ReplicaManager
-from raftmq.replica.partition_leader import PartitionLeader
-from raftmq.replica.reading import OffsetBounds
+from raftmq.node.interfaces import BatchRow
+from raftmq.node.replica.leader.append import Ack, Acks, InSyncSet, PendingAck, PendingAppend
+from raftmq.node.replica.leader.depth import DepthLimiter
+from raftmq.node.replica.leader.partition_leader import PartitionLeader
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.log_maintenance import LogMaintenance, Retention
+from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.reading import OffsetBounds
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "replicas"
-IN_SYNC = "tests/replica/test_in_sync.py"
-PUMP = "tests/replica/test_pump.py"
+IN_SYNC = "tests/node/replica/test_in_sync.py"
+PUMP = "tests/node/replica/test_pump.py"
 
 
 @mutant(AREA)
@@ -38,7 +38,7 @@ def watermark_above_commit(patch: Patch) -> None:
     patch.setattr(LocalPartitions, "_read", read)
 
 
-@mutant(AREA, "tests/replica/test_host.py", "test_a_least_watermark_is_waited_for")
+@mutant(AREA, "tests/node/replica/test_host.py", "test_a_least_watermark_is_waited_for")
 def least_watermark_ignored(patch: Patch) -> None:
     """A reader that asks for its own writes is answered whatever the watermark is."""
 
@@ -59,13 +59,13 @@ def trim_what_is_kept_for_ever(patch: Patch) -> None:
         return propose(self, hosted, retention or Retention(size_bytes=300), now, wall_ms)
 
 
-@mutant(AREA, "tests/replica/test_depth.py", "test_what_is_under_way_counts_and_what_is_refused_is_not_in_the_log")
+@mutant(AREA, "tests/node/replica/test_depth.py", "test_what_is_under_way_counts_and_what_is_refused_is_not_in_the_log")
 def depth_ignored(patch: Patch) -> None:
     """Records are taken however deep the partition is."""
     patch.setattr(DepthLimiter, "admit", lambda self, *judged: None)
 
 
-@mutant(AREA, "tests/replica/test_host.py", "test_too_few_in_sync_is_refused_before_the_append")
+@mutant(AREA, "tests/node/replica/test_host.py", "test_too_few_in_sync_is_refused_before_the_append")
 def too_few_in_sync(patch: Patch) -> None:
     """Records are taken however few replicas are in sync."""
     admit = PartitionLeader._admit
@@ -85,7 +85,7 @@ def forgotten_duplicate_not_waited_for(patch: Patch) -> None:
             wait(self, duplicate, append, now)
 
 
-@mutant(AREA, "tests/replica/test_host.py", "test_a_deadline_before_the_commit_says_unknown_and_after_it_applied")
+@mutant(AREA, "tests/node/replica/test_host.py", "test_a_deadline_before_the_commit_says_unknown_and_after_it_applied")
 def all_means_quorum(patch: Patch) -> None:
     """ALL is answered when a majority holds the record."""
     patch.setattr(InSyncSet, "held_by_all", lambda self, now: LogIndex(1 << 60))
@@ -101,13 +101,13 @@ def new_leader_guesses_who_is_in_sync(patch: Patch) -> None:
         self._began = Tick(now - lag_max)
 
 
-@mutant(AREA, "tests/replica/test_host.py", "test_too_few_in_sync_is_refused_before_the_append")
+@mutant(AREA, "tests/node/replica/test_host.py", "test_too_few_in_sync_is_refused_before_the_append")
 def dead_replica_waited_for(patch: Patch) -> None:
     """ALL waits for a replica whose process is known to be gone."""
     patch.setattr(NodeHeartbeats, "is_dead", lambda self, member: False)
 
 
-@mutant(AREA, "tests/replica/test_manager.py", "test_frames_of_an_earlier_process_and_of_strangers_are_dropped")
+@mutant(AREA, "tests/node/replica/test_manager.py", "test_frames_of_an_earlier_process_and_of_strangers_are_dropped")
 def frames_of_an_old_process(patch: Patch) -> None:
     """What a node's process before this one sent is taken for its own."""
 
@@ -165,7 +165,7 @@ def unknown_told_as_not_applied(patch: Patch) -> None:
         begin(self, message, outcome=Outcome.NOT_APPLIED, **more)
 
 
-@mutant(AREA, "tests/replica/test_host.py", "test_a_deposed_leader_answers_at_once_and_says_unknown")
+@mutant(AREA, "tests/node/replica/test_host.py", "test_a_deposed_leader_answers_at_once_and_says_unknown")
 def unknown_told_as_applied(patch: Patch) -> None:
     """A producer whose leader was deposed is told that its batch is committed."""
 
@@ -185,7 +185,7 @@ def quorum_means_leader(patch: Patch) -> None:
         progressed(self, now)
 
 
-@mutant(AREA, "tests/replica/test_host.py", "test_a_deposed_leader_does_not_say_that_an_offset_does_not_exist")
+@mutant(AREA, "tests/node/replica/test_host.py", "test_a_deposed_leader_does_not_say_that_an_offset_does_not_exist")
 def deposed_leader_denies_an_offset(patch: Patch) -> None:
     """A leader says that an offset does not exist without asking a quorum whether it still leads."""
 

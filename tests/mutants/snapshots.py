@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raftmq.metadata.image import MetadataImage
-from raftmq.partition.machine import PartitionMachine
-from raftmq.raft.core import Core
-from raftmq.raft.types import HardState
-from raftmq.records.state import StateKind
-from raftmq.replica.installing import IncomingSnapshot
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.raft.core import Core
+from raftmq.core.raft.types import HardState
+from raftmq.core.records.state import StateKind
+from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from tests.mutants.table import Patch, mutant
 
 AREA = "snapshots"
-TESTS = "tests/replica/test_snapshots.py"
+TESTS = "tests/node/replica/test_snapshots.py"
 
 
 @mutant(AREA, TESTS, "test_what_producers_have_sent_is_known_afterwards")
@@ -26,7 +26,7 @@ def producers_missing_from_the_snapshot(patch: Patch) -> None:
     )
 
 
-@mutant(AREA, "tests/metadata/test_rows.py", "test_a_restarted_machine_has_the_state_of_one_that_replayed_the_log")
+@mutant(AREA, "tests/core/metadata/test_rows.py", "test_a_restarted_machine_has_the_state_of_one_that_replayed_the_log")
 def metadata_index_not_rebuilt(patch: Patch) -> None:
     """A node that reads the metadata from rows does not rebuild the index of how many replicas each node holds."""
     reindexed = MetadataImage.reindexed
@@ -50,7 +50,7 @@ def members_of_before_the_snapshot(patch: Patch) -> None:
     _row(patch, lambda row, old: replace(row, memberships=old.memberships))
 
 
-@mutant(AREA, "tests/raft/test_snapshots.py", "test_item_32_a_snapshot_never_goes_back_and_two_in_a_row_work")
+@mutant(AREA, "tests/core/raft/test_snapshots.py", "test_item_32_a_snapshot_never_goes_back_and_two_in_a_row_work")
 def snapshot_goes_back(patch: Patch) -> None:
     """A snapshot that is older than what a replica has committed takes its place."""
     patch.setattr(Core, "wants_snapshot", lambda self, meta: True)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.raft import membership
+from raftmq.core.raft import membership
 from tests.mutants import gate, machines
 from tests.mutants.gate import ROOT, Results, Unfit, files_of, search, told
 from tests.mutants.report import BEGIN, END
@@ -80,9 +80,9 @@ def test_another_helper_makes_another_mutant(monkeypatch: pytest.MonkeyPatch) ->
 def test_the_helpers_of_a_test_are_part_of_it() -> None:
     files = {str(file.relative_to(ROOT)) for file in files_of(ROOT / "tests" / "testkit" / "test_group_properties.py")}
     assert {
-        "tests/testkit/test_group_properties.py",
-        "tests/testkit/group_lines.py",
-        "tests/testkit/events.py",
+        "tests/testing/history/test_group_properties.py",
+        "tests/testing/history/group_lines.py",
+        "tests/testing/history/events.py",
     } <= files
     assert "tests/conftest.py" in files
 

@@ -6,24 +6,24 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from raftmq.consumer_groups.group import ConsumerGroup
-from raftmq.consumer_groups.pending import ProducerEpoch
-from raftmq.coordinator.transaction_ends import TransactionEnds
-from raftmq.coordinator.transactions import TransactionCoordinator
-from raftmq.ids import Offset
-from raftmq.partition.queues.machine import Queues
-from raftmq.partition.transactions import Aborted, Transactions
-from raftmq.replica import reading
-from raftmq.replica.transactions import Enlistments
-from raftmq.transactions import commands, transaction
-from raftmq.transactions.machine import TransactionsMachine
-from raftmq.transactions.transaction import State, Transaction
+from raftmq.common.ids import Offset
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.pending import ProducerEpoch
+from raftmq.core.partition.queues.machine import Queues
+from raftmq.core.partition.transactions import Aborted, Transactions
+from raftmq.core.transactions import commands, transaction
+from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.transaction import State, Transaction
+from raftmq.node.coordinator.transaction_ends import TransactionEnds
+from raftmq.node.coordinator.transactions import TransactionCoordinator
+from raftmq.node.replica import reading
+from raftmq.node.replica.leader.transactions import Enlistments
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "transactions"
-COORDINATING = "tests/coordinator/test_transactions.py"
-LATE = "tests/coordinator/test_late_ends.py"
-DECIDING = "tests/transactions/test_machine.py"
+COORDINATING = "tests/node/coordinator/test_transactions.py"
+LATE = "tests/node/coordinator/test_late_ends.py"
+DECIDING = "tests/core/transactions/test_machine.py"
 
 
 @mutant(AREA, COORDINATING, "test_the_next_coordinator_ends_what_was_decided")

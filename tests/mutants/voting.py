@@ -5,25 +5,25 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from raftmq.controller import disk_epochs
-from raftmq.raft import voting
-from raftmq.raft.core import Core
-from raftmq.raft.log_terms import LogTerms
-from raftmq.raft.messages import Ready
-from raftmq.raft.node import RaftNode, Transitions
-from raftmq.raft.progress import ProgressTracker
-from raftmq.raft.types import HardState, Role
-from raftmq.replica.append import GroupFollowers
-from raftmq.storage import memory, suspicion
+from raftmq.core.raft import voting
+from raftmq.core.raft.core import Core
+from raftmq.core.raft.log_terms import LogTerms
+from raftmq.core.raft.messages import Ready
+from raftmq.core.raft.node import RaftNode, Transitions
+from raftmq.core.raft.progress import ProgressTracker
+from raftmq.core.raft.types import HardState, Role
+from raftmq.node.controller import disk_epochs
+from raftmq.node.replica.leader.append import GroupFollowers
+from raftmq.node.storage import memory, suspicion
 from tests.mutants.table import Patch, instead, mutant
 
 AREA = "votes"
-OLD_COPIES = "tests/controller/test_old_copies.py"
-PREVOTE = "tests/raft/paper/test_dissertation_9_6_prevote.py"
-RETURNING = "tests/raft/test_returning.py"
+OLD_COPIES = "tests/node/controller/test_old_copies.py"
+PREVOTE = "tests/core/raft/paper/test_dissertation_9_6_prevote.py"
+RETURNING = "tests/core/raft/test_returning.py"
 
 
-@mutant(AREA, "tests/raft/paper/test_5_2_elections.py", "test_5_2_a_vote_survives_a_restart")
+@mutant(AREA, "tests/core/raft/paper/test_5_2_elections.py", "test_5_2_a_vote_survives_a_restart")
 def forget_the_vote(patch: Patch) -> None:
     """A restart remembers the term and not the vote."""
 
@@ -32,7 +32,7 @@ def forget_the_vote(patch: Patch) -> None:
         begin(self, config, me, replace(restored, hard_state=HardState(restored.hard_state.term)), *rest)
 
 
-@mutant(AREA, "tests/raft/test_storm.py", "test_safety_in_the_storm_and_liveness_after_it")
+@mutant(AREA, "tests/core/raft/test_storm.py", "test_safety_in_the_storm_and_liveness_after_it")
 def vote_not_written(patch: Patch) -> None:
     """A vote given in a term that was written before does not reach the disk."""
 
@@ -57,7 +57,7 @@ def term_not_written(patch: Patch) -> None:
         return taken
 
 
-@mutant(AREA, "tests/raft/paper/test_5_2_elections.py", "test_5_2_at_most_one_vote_a_term_first_come_first_served")
+@mutant(AREA, "tests/core/raft/paper/test_5_2_elections.py", "test_5_2_at_most_one_vote_a_term_first_come_first_served")
 def vote_twice(patch: Patch) -> None:
     """Whoever asks gets a vote, whoever got one before."""
 
@@ -75,19 +75,19 @@ def vote_twice(patch: Patch) -> None:
     patch.setattr(voting, "answer", answering)
 
 
-@mutant(AREA, "tests/raft/paper/test_5_4_safety.py", "test_5_4_1_a_vote_goes_only_to_a_log_that_is_as_up_to_date")
+@mutant(AREA, "tests/core/raft/paper/test_5_4_safety.py", "test_5_4_1_a_vote_goes_only_to_a_log_that_is_as_up_to_date")
 def vote_for_a_shorter_log(patch: Patch) -> None:
     """Whether the candidate's log is up to date does not matter."""
     patch.setattr(LogTerms, "is_up_to_date", lambda self, index, term: True)
 
 
-@mutant(AREA, "tests/raft/paper/test_5_4_safety.py", "test_5_4_1_a_vote_goes_only_to_a_log_that_is_as_up_to_date")
+@mutant(AREA, "tests/core/raft/paper/test_5_4_safety.py", "test_5_4_1_a_vote_goes_only_to_a_log_that_is_as_up_to_date")
 def longer_log_beats_newer_log(patch: Patch) -> None:
     """Logs are compared by length, not by their last term first."""
     patch.setattr(LogTerms, "is_up_to_date", lambda self, index, term: index >= self.last)
 
 
-@mutant(AREA, "tests/raft/paper/test_5_1_terms.py", "test_5_1_everyone_with_an_older_term_becomes_a_follower")
+@mutant(AREA, "tests/core/raft/paper/test_5_1_terms.py", "test_5_1_everyone_with_an_older_term_becomes_a_follower")
 def no_pre_vote(patch: Patch) -> None:
     """A candidate enters a new term without asking whether it could win."""
     patch.setattr(Transitions, "pre_campaign", lambda self: self.campaign())
@@ -108,13 +108,13 @@ def suspect_votes(patch: Patch) -> None:
         begin(self, config, me, replace(restored, suspect=False), *rest)
 
 
-@mutant(AREA, "tests/storage/test_memory_store.py", "test_losing_synced_batches_makes_the_disk_suspect")
+@mutant(AREA, "tests/node/storage/test_memory_store.py", "test_losing_synced_batches_makes_the_disk_suspect")
 def loss_not_noticed(patch: Patch) -> None:
     """The tail marker is not compared with what the disk holds."""
     patch.setattr(memory, "loss", lambda mark, boot_count, sequence: None)
 
 
-@mutant(AREA, "tests/storage/test_suspicion.py", "test_terms_rise_above_everything_that_is_known")
+@mutant(AREA, "tests/node/storage/test_suspicion.py", "test_terms_rise_above_everything_that_is_known")
 def suspect_keeps_its_term(patch: Patch) -> None:
     """A disk that lost what it synced does not rise above the terms in which it may have voted."""
 
@@ -127,7 +127,7 @@ def suspect_keeps_its_term(patch: Patch) -> None:
     patch.setattr(memory, "suspect", judging)
 
 
-@mutant(AREA, "tests/replica/test_manager.py", "test_a_new_process_is_in_sync_only_once_it_has_answered")
+@mutant(AREA, "tests/node/replica/test_manager.py", "test_a_new_process_is_in_sync_only_once_it_has_answered")
 def suspect_counts_as_in_sync(patch: Patch) -> None:
     """A replica whose disk lost something is in sync like any other."""
     patch.setattr(GroupFollowers, "is_suspect", lambda self, member: False)
@@ -144,7 +144,7 @@ def believe_answers_of_a_removed_replica(patch: Patch) -> None:
             progress.admission = 0
 
 
-@mutant(AREA, "tests/raft/test_checklist.py", "test_item_10_election_timeouts_are_random_and_drawn_anew_each_time")
+@mutant(AREA, "tests/core/raft/test_checklist.py", "test_item_10_election_timeouts_are_random_and_drawn_anew_each_time")
 def election_timeouts_alike(patch: Patch) -> None:
     """All replicas wait equally long before they ask for votes, and so split them again and again."""
 

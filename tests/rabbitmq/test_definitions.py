@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from raftmq.cli.commands.rabbitmq.definitions import Definitions, parse, read
 from raftmq.cli.exits import CommandError
-from raftmq.cli.rabbitmq.definitions import Definitions, parse, read
-from raftmq.cli.texts import RowError
+from raftmq.cli.input.line_splitter import RowError
 from tests.rabbitmq.exports import SHOP
 
 TEXT = json.dumps(SHOP, ensure_ascii=False)

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from pamqp.commands import Basic, Channel, Connection, Exchange, Queue, Tx
 
-from raftmq.amqp.methods import METHODS
 from raftmq.cli.supervisor import LocalCluster
-from tests.amqp.client import Client, dialled
+from raftmq.protocols.amqp.methods import METHODS
+from tests.protocols.amqp.client import Client, dialled
 
 _FROM_SERVER = {"connection.start", "connection.tune", "connection.blocked", "connection.unblocked"} | {
     f"basic.{name}" for name in ("return", "deliver", "get_empty")

@@ -9,12 +9,12 @@ import tenacity
 from google.protobuf.message_factory import GetMessageClass
 from grpc import aio
 
-from raftmq import status
-from raftmq.access.scram import ClientExchange, make_verifiers
-from raftmq.broker.methods import full_name, services
+from raftmq.common import grpc_status
+from raftmq.common.auth.scram import ClientExchange, make_verifiers
+from raftmq.common.protobuf import to_fields
+from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.errors import Outcome, RaftmqError
-from raftmq.metadata.features import CLUSTER_VERSION
-from raftmq.protobuf import to_fields
+from raftmq.node.broker.dispatch.methods import full_name, services
 from raftmq.v1 import access_pb2, queue_pb2
 
 METHODS = {f"{service.name}.{method.name}": method for service in services() for method in service.methods}
@@ -50,7 +50,7 @@ class Caller:
                 await call.done_writing()
             return await call.read()
         except aio.AioRpcError as error:
-            raise status.decode(error.code().name, error.details(), tuple(error.trailing_metadata())) from None
+            raise grpc_status.decode(error.code().name, error.details(), tuple(error.trailing_metadata())) from None
         finally:
             call.cancel()
 

@@ -7,11 +7,11 @@ import struct
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from raftmq.kafka.api import ApiKey
-from raftmq.kafka.encoding import reader, writer
-from raftmq.kafka.errors import ErrorCode
-from raftmq.kafka.messages import APIS
-from tests.kafka.test_batches import batch_of
+from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.encoding import reader, writer
+from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.messages import APIS
+from tests.protocols.kafka.test_batches import batch_of
 
 TIMEOUT_MS = 60_000
 RETRIABLE = {

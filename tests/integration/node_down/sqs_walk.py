@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import suppress
 
-from tests.sqs.amazon import Amazon, queue_arn, refused
+from tests.protocols.sqs.amazon import Amazon, queue_arn, refused
 
 
 async def walk(port: int) -> set[tuple[str, str]]:

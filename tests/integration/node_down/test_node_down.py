@@ -6,14 +6,14 @@ import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
-from raftmq.ids import NodeId
-from raftmq.kafka.messages import APIS
-from raftmq.sqs import operations as sqs
-from raftmq.sqs.sns import operations as sns
-from raftmq.testkit.launcher import started
-from tests.amqp.client import until
+from raftmq.common.ids import NodeId
+from raftmq.protocols.kafka.messages import APIS
+from raftmq.protocols.sqs import operations as sqs
+from raftmq.protocols.sqs.sns import operations as sns
+from raftmq.testing.history.launcher import started
 from tests.integration.clusters import configuration, show_logs
 from tests.integration.node_down import amqp_walk, grpc_walk, kafka_walk, sqs_walk
+from tests.protocols.amqp.client import until
 
 pytestmark = pytest.mark.integration
 

@@ -1,0 +1,77 @@
+"""Keeps the import paths of earlier releases working: ``import raftmq.tls`` gives ``raftmq.common.tls``.
+
+An old path and its current one name the same module object, so ``isinstance``, pickles and patches work with both.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from importlib import import_module
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+_MOVED_INTO = {
+    "raftmq.common": "frozen ids protobuf schema tls",
+    "raftmq.core": "consumer_groups exchanges machines metadata partition raft records transactions",
+    "raftmq.node": "assembly backup broker controller coordinator replica storage",
+    "raftmq.protocols": "amqp kafka sqs",
+    "raftmq.server": "console observe",
+    "raftmq.testing": "chaos",
+}
+_MOVED_INTO_CLIENT = {
+    "_consume": "commits consumed fetcher membership",
+    "_net": "connection convert event_loop functions link login router",
+    "_produce": "accumulator deliveries produce_stream records sender transaction_user",
+    "_queue": "handling key_runs leases settling",
+}
+ALIASES = {
+    **{f"raftmq.{name}": f"{package}.{name}" for package, names in _MOVED_INTO.items() for name in names.split()},
+    **{
+        f"raftmq.client.{name}": f"raftmq.client.{package}.{name}"
+        for package, names in _MOVED_INTO_CLIENT.items()
+        for name in names.split()
+    },
+    "raftmq.access": "raftmq.common.auth",
+    "raftmq.client.blocking_parts": "raftmq.client._blocking.parts",
+    "raftmq.client.blocking_table": "raftmq.client._blocking.table",
+    "raftmq.client.blocking_transactions": "raftmq.client._blocking.transactions",
+    "raftmq.measure": "raftmq.common.histogram",
+    "raftmq.pace": "raftmq.common.timers",
+    "raftmq.ports": "raftmq.node.interfaces",
+    "raftmq.rpc": "raftmq.node.transport",
+    "raftmq.sim.playground": "raftmq.testing.sim.playground",
+    "raftmq.status": "raftmq.common.grpc_status",
+    "raftmq.survey": "raftmq.common.health",
+    "raftmq.testkit": "raftmq.testing.history",
+}
+"""The current name of each module or package that has moved. The modules of a package move with it."""
+
+
+def current_name(name: str) -> str | None:
+    """Return the current name of the module `name`, or None if it has not moved."""
+    if name in ALIASES:
+        return ALIASES[name]
+    parent, _, child = name.rpartition(".")
+    moved = current_name(parent) if parent else None
+    return moved and f"{moved}.{child}"
+
+
+class AliasImporter:
+    """Finds and loads the old names. It must come first in ``sys.meta_path``: the usual finder would load the modules
+    of a moved package a second time, under their old names."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        current = current_name(name) if name.startswith("raftmq.") else None
+        return None if current is None else ModuleSpec(name, self, loader_state=current)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python create a placeholder, which ``exec_module`` replaces."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        sys.modules[module.__name__] = import_module(module.__spec__.loader_state)
+
+
+def install() -> None:
+    sys.meta_path.insert(0, AliasImporter())

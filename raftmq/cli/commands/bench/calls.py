@@ -1,0 +1,203 @@
+"""``raftmq bench calls``: single records, as a thin client of bare stubs sends them, in unary calls or on a stream; or
+handed in by as many callers of the Python client, which packs them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import AsyncIterator, Mapping
+from dataclasses import dataclass
+from typing import Annotated
+
+import grpc.aio
+import typer
+
+import raftmq
+from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.cluster import BenchCluster
+from raftmq.cli.commands.bench.common import AcksOption, PartitionsOption, SecondsOption, SizeOption
+from raftmq.cli.commands.bench.connecting import connect, dialled
+from raftmq.cli.commands.bench.floor import MANY, Floors
+from raftmq.cli.commands.bench.loads import Produced, together
+from raftmq.cli.commands.bench.result import Figure, Latency, Result
+from raftmq.cli.commands.bench.workers import Signals
+from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.exits import CommandError
+from raftmq.cli.output import plural
+from raftmq.client import Acks
+from raftmq.common.frozen import frozen
+from raftmq.testing.history import statistics
+from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
+
+DEADLINE_SECONDS = 30.0
+
+
+@dataclass(frozen=True)
+class CallsBenchmark:
+    """Single records, straight at the leader: one in each call, which is what a thin client gets, or packed."""
+
+    seconds: SecondsOption = 10
+    size: SizeOption = 100
+    acks: AcksOption = AcksName.ALL
+    partitions: PartitionsOption = 1
+    concurrency: Annotated[int, typer.Option(min=1, help="Calls under way from each producer.")] = MANY
+    producers: Annotated[int, typer.Option(min=1, help="Processes that call.")] = 1
+    stream: Annotated[bool, typer.Option("--stream", help="On ProduceStream instead of in unary calls.")] = False
+    packed: Annotated[
+        bool,
+        typer.Option(
+            "--packed", help="By callers of the Python client, which packs what they hand in on ProduceStream."
+        ),
+    ] = False
+
+    def __str__(self) -> str:
+        return (
+            f"{self.seconds:g} s, {self.size:,} B, acks={self.acks.value}, "
+            f"{plural(self.partitions, 'partition')}, {plural(self.producers, 'producer')}, "
+            f"{self.concurrency} in flight {self._way}, straight at the leader"
+        )
+
+    @property
+    def name(self) -> str:
+        if self.packed:
+            return "calls, packed on a stream"
+        return "calls on a stream" if self.stream else "calls"
+
+    @property
+    def _way(self) -> str:
+        if self.packed:
+            return "from as many callers of the client, which packs what they hand in into messages of ProduceStream"
+        return "on ProduceStream, a record a message, results joined" if self.stream else "in unary calls"
+
+    @property
+    def client_acks(self) -> Acks:
+        return Acks[self.acks.name]
+
+    async def __call__(self, cluster: BenchCluster, floors: Floors) -> Result:
+        topic = await cluster.create_topic("calls", self.partitions)
+        load: Calls | Callers = Callers(cluster.addresses, topic.name, self)
+        if not self.packed:
+            load = Calls(topic.name, await cluster.leaders(topic), self)
+        outcomes, usage = await cluster.run({f"caller {position}": load for position in range(1, self.producers + 1)})
+        produced = together(outcomes)
+        if not produced.samples:
+            raise CommandError(f"nothing was acknowledged; errors: {dict(produced.failures)}")
+        checks = await produce.checked(cluster, topic.name, produced)
+        await cluster.drop_topic(topic.name)
+        floor = floors.stream if self.stream or self.packed else floors.calls
+        figures = [Figure("acknowledged", statistics.rate(produced.samples, produced.began), "records/s", floor)]
+        if self.packed:
+            figures.append(Figure("packed", produced.acknowledged / produced.messages, "records a message"))
+        return Result(
+            benchmark=self.name,
+            setting=str(self),
+            figures=figures,
+            latencies=(Latency("acknowledgement", statistics.latencies(produced.samples)),),
+            usage=usage,
+            checks=checks,
+            panels=produce.panels(produced),
+            payload_bytes=produced.acknowledged * self.size,
+        )
+
+
+@frozen
+class Calls:
+    """The load: so many callers, each with one record under way, straight at the partitions' leaders."""
+
+    topic: str
+    leaders: Mapping[int, str]
+    """Partition -> address of its leader."""
+    setting: CallsBenchmark
+
+    async def run(self, signals: Signals) -> Produced:
+        produced = Produced()
+        async with dialled(set(self.leaders.values())) as channels:
+            targets = [
+                (partition, broker_pb2_grpc.BrokerStub(channels[address]))
+                for partition, address in sorted(self.leaders.items())
+            ]
+            await signals.started()
+            produced.began = time.monotonic()
+            if self.setting.stream:
+                window = max(self.setting.concurrency // len(targets), 1)
+                await asyncio.gather(*(self._stream(*target, produced, window) for target in targets))
+            else:
+                places = range(self.setting.concurrency)
+                await asyncio.gather(*(self._call(*targets[place % len(targets)], produced) for place in places))
+        return produced
+
+    async def _call(self, partition: int, broker: broker_pb2_grpc.BrokerAsyncStub, produced: Produced) -> None:
+        value = os.urandom(self.setting.size)
+        while (began := time.monotonic()) - produced.began < self.setting.seconds:
+            try:
+                await broker.Produce(self._request(partition, value), timeout=DEADLINE_SECONDS)
+            except grpc.aio.AioRpcError as error:
+                produced.failures[error.code().name] += 1
+                produced.unknown += 1
+            else:
+                produced.acknowledge(partition, 1, began)
+
+    async def _stream(
+        self, partition: int, broker: broker_pb2_grpc.BrokerAsyncStub, produced: Produced, window: int
+    ) -> None:
+        """One stream, on which the results may come in any order; the correlation id is the time of sending."""
+        room = asyncio.Semaphore(window)
+
+        async def requests() -> AsyncIterator[broker_pb2.ProduceStreamRequest]:
+            value = os.urandom(self.setting.size)
+            while time.monotonic() - produced.began < self.setting.seconds:
+                await room.acquire()
+                request = self._request(partition, value)
+                yield broker_pb2.ProduceStreamRequest(
+                    correlation_id=time.monotonic_ns(), produce=request, join_results=True
+                )
+
+        async for message in broker.ProduceStream(requests()):
+            for answer in (message, *message.more):
+                room.release()
+                if answer.HasField("response"):
+                    produced.acknowledge(partition, 1, answer.correlation_id / 1e9)
+                else:
+                    produced.failures[answer.error.reason] += 1
+                    produced.unknown += 1
+
+    def _request(self, partition: int, value: bytes) -> broker_pb2.ProduceRequest:
+        records = [types_pb2.Record(value=value)]
+        return broker_pb2.ProduceRequest(
+            topic=self.topic, partition=partition, records=records, acks=self.setting.client_acks.value, no_forward=True
+        )
+
+
+@frozen
+class Callers:
+    """The load: so many callers of one producer of the Python client, each with one record under way. While a batch is
+    under way the producer gathers what they hand in; what it has gathered is the next batch, and one message."""
+
+    addresses: str
+    topic: str
+    setting: CallsBenchmark
+
+    async def run(self, signals: Signals) -> Produced:
+        produced = Produced()
+        async with (
+            connect(self.addresses) as client,
+            client.producer(self.topic, acks=self.setting.client_acks, stream=True) as producer,
+        ):
+            await signals.started()
+            produced.began = time.monotonic()
+            partitions = (place % self.setting.partitions for place in range(self.setting.concurrency))
+            await asyncio.gather(*(self._call(producer, partition, produced) for partition in partitions))
+        return produced
+
+    async def _call(self, producer: raftmq.Producer, partition: int, produced: Produced) -> None:
+        value = os.urandom(self.setting.size)
+        while (began := time.monotonic()) - produced.began < self.setting.seconds:
+            try:
+                receipt = await producer.send(value, partition=partition)
+            except raftmq.RaftmqError as error:
+                produced.fail(error, 1)
+            else:
+                produced.messages += receipt.position == 0
+                produced.acknowledge(partition, 1, began)

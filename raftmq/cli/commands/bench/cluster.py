@@ -1,0 +1,190 @@
+"""The cluster that is measured: three nodes of its own in a fresh directory, or one that runs already."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from raftmq.cli import output
+from raftmq.cli.commands.bench.connecting import using
+from raftmq.cli.commands.bench.result import Check
+from raftmq.cli.commands.bench.usage import Usage, watching
+from raftmq.cli.commands.bench.workers import Load, OutcomeT, run_all, working
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.runtime import DEFAULT_CONFIG, Target
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.client import Client, TopicDescription
+from raftmq.common.ids import NodeId
+from raftmq.config import ClusterConfig, load
+from raftmq.config.certificates import closed
+from raftmq.errors import RaftmqError
+from raftmq.testing.history import launcher
+from raftmq.testing.history.launcher import started
+
+SETTLE_SECONDS = 180.0
+
+
+class BenchCluster:
+    """A cluster, a client of it, and what may be done to it."""
+
+    def __init__(self, client: Client, addresses: str, nodes: LocalCluster | None, *, own: bool) -> None:
+        self.client = client
+        self.addresses = addresses
+        self.keep = False
+        """Whether logs and data of an own cluster are left for a look."""
+        self.is_own = own
+        self._nodes = nodes
+
+    def require_own(self) -> None:
+        """Raises CommandError where `own` would."""
+        assert self.own is not None
+
+    @property
+    def own(self) -> LocalCluster:
+        """The nodes, if they are the benchmark's own and may be killed. Raises CommandError."""
+        if self._nodes is None or not self.is_own:
+            raise CommandError(
+                "this benchmark kills nodes, and does so only to nodes of its own",
+                hint="add --cluster",
+                code=ExitCode.USAGE,
+            )
+        return self._nodes
+
+    @property
+    def processes(self) -> Mapping[str, int]:
+        """Name and pid of each node that runs on this machine."""
+        if self._nodes is None:
+            return {}
+        pids = ((node, self._nodes.pid(node)) for node in self._nodes.nodes)
+        return {f"node {node}": pid for node, pid in pids if pid is not None}
+
+    async def run(
+        self, loads: Mapping[str, Load[OutcomeT]], others: Mapping[str, int] | None = None, warm_up: float = 0.0
+    ) -> tuple[list[OutcomeT], Sequence[Usage]]:
+        """Run each load in a process of its own. Returns their outcomes, and what these processes, the nodes and
+        `others` (name and pid) have used; its growth of memory leaves out the first `warm_up` seconds.
+        """
+        async with working([*loads.values()]) as workers:
+            pids = {name: worker.pid for name, worker in zip(loads, workers, strict=True)}
+            async with watching({**self.processes, **pids, **(others or {})}, warm_up) as watch:
+                outcomes = await run_all(workers)
+        return outcomes, watch.usage()
+
+    async def create_topic(self, purpose: str, partitions: int, keep: int = 0) -> TopicDescription:
+        """A topic of a new name, all of whose partitions have a leader, and keep `keep` bytes each; 0: all."""
+        name = f"bench-{purpose}-{secrets.token_hex(3)}"
+        within_ms = int(SETTLE_SECONDS * 1000)
+        try:
+            await self.client.admin.create_topic(
+                name, partitions=partitions, retention_bytes=keep, timeout_ms=within_ms
+            )
+        except RaftmqError as error:
+            if not error.retriable:
+                raise  # else it may be there, and its leaders may only be late
+        return await self.wait_leaders(name)
+
+    async def wait_leaders(self, topic: str, without: NodeId | None = None) -> TopicDescription:
+        """Returns when every partition has a leader, and none of them is `without`. Raises CommandError."""
+
+        def led(description: TopicDescription) -> bool:
+            return all(p.leader is not None and p.leader != without for p in description.partitions)
+
+        complaint = "has partitions without a leader"
+        return await _in_time(launcher.wait_topic(self.client, topic, led, complaint, SETTLE_SECONDS))
+
+    async def wait_in_sync(self, topic: str) -> TopicDescription:
+        """Returns when every replica of every partition is in sync. Raises CommandError."""
+        return await _in_time(launcher.wait_in_sync(self.client, topic, SETTLE_SECONDS))
+
+    async def leaders(self, topic: TopicDescription) -> Mapping[int, str]:
+        """Partition -> address of its leader."""
+        addresses = await self.addresses_of_nodes()
+        return {p.partition: addresses[p.leader] for p in topic.partitions if p.leader is not None}
+
+    async def addresses_of_nodes(self) -> Mapping[int, str]:
+        return {node.node_id: f"{node.host}:{node.port}" for node in await self.client.cluster.nodes()}
+
+    async def drop_topic(self, topic: str) -> None:
+        """Delete it where the cluster outlives the benchmark."""
+        if not self.is_own:
+            await self.client.admin.delete_topic(topic)
+
+    async def high_watermarks(self, topic: str) -> dict[int, int]:
+        return {bounds.partition: bounds.high_watermark for bounds in await self.client.list_offsets(topic)}
+
+    async def epochs(self, topic: str) -> int:
+        """Sum of the partitions' leader epochs: it grows by one at least with every election that has a winner."""
+        return sum(bounds.leader_epoch for bounds in await self.client.list_offsets(topic))
+
+    async def terms(self) -> dict[int, int]:
+        """Group -> the highest term that a replica of it is in: of all topics, the controller and the coordinators."""
+        found: dict[int, int] = {}
+        for node in await self.client.cluster.nodes():
+            for replica in await self.client.cluster.list_replicas(node.node_id):
+                found[replica.group_id] = max(replica.term, found.get(replica.group_id, 0))
+        return found
+
+
+async def _in_time(waiting: Awaitable[TopicDescription]) -> TopicDescription:
+    try:
+        return await waiting
+    except TimeoutError as error:
+        raise CommandError(str(error)) from error
+
+
+async def counted(bench: BenchCluster, topic: str, acknowledged: int, unknown: int) -> Check:
+    """Whether the topic, empty before, holds what was acknowledged, and no more than that and what may be there."""
+    there = sum((await bench.high_watermarks(topic)).values())
+    passed = acknowledged <= there <= acknowledged + unknown
+    doubtful = f", {unknown:,} of unknown outcome" if unknown else ""
+    return Check("counted", passed, f"{acknowledged:,} acknowledged{doubtful}; the topic holds {there:,}")
+
+
+@asynccontextmanager
+async def bench_cluster(target: Target, directory: Path | None, *, tls: bool = False) -> AsyncIterator[BenchCluster]:
+    """The cluster of `target`; or, with a directory, one of its own in a new directory below that. `tls`: a closed one.
+
+    Of its own cluster nothing is left if the block ends well. Raises CommandError, ConfigError, RaftmqError.
+    """
+    if directory is None:
+        with using(target.tls):
+            async with target.client() as client:
+                # Where the nodes of the configuration run on this machine, they can be looked at.
+                nodes = None if target.bootstrap else LocalCluster(load(target.config), config_file=target.config)
+                yield BenchCluster(client, target.addresses, nodes, own=False)
+        return
+    folder = await asyncio.to_thread(_new_folder, directory)
+    config = configuration(target.config, folder)
+    if tls:
+        config = closed(config, folder)
+    try:
+        with using(config.client_tls):
+            async with (
+                started(LocalCluster(config)) as cluster,
+                Target(cluster.bootstrap, target.config).client() as client,
+            ):
+                bench = BenchCluster(client, cluster.bootstrap, cluster, own=True)
+                yield bench
+    except BaseException:
+        output.notice(f"logs and data are left in {folder}")
+        raise
+    if bench.keep:
+        output.notice(f"logs and data are left in {folder}")
+    else:
+        await asyncio.to_thread(shutil.rmtree, folder)
+
+
+def _new_folder(directory: Path) -> Path:
+    directory.mkdir(parents=True, exist_ok=True)
+    return Path(tempfile.mkdtemp(prefix="run-", dir=directory)).resolve()
+
+
+def configuration(pattern: Path, folder: Path) -> ClusterConfig:
+    """Three nodes on free ports, with the timeouts and limits of `pattern`, where that exists or was named."""
+    given = None if pattern == DEFAULT_CONFIG and not pattern.exists() else load(pattern)
+    return launcher.configuration("bench", folder, pattern=given)

@@ -1,0 +1,51 @@
+"""``raftmq bench``: the subcommands."""
+
+from __future__ import annotations
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.commands.bench.calls import CallsBenchmark
+from raftmq.cli.commands.bench.common import DIRECTORY, DirectoryOption, SecondsOption, benchmark_command, measure_floor
+from raftmq.cli.commands.bench.consume import consume
+from raftmq.cli.commands.bench.end_to_end import end_to_end
+from raftmq.cli.commands.bench.failover import failover
+from raftmq.cli.commands.bench.idle import idle
+from raftmq.cli.commands.bench.latency import latency
+from raftmq.cli.commands.bench.plain import plain
+from raftmq.cli.commands.bench.produce import produce
+from raftmq.cli.commands.bench.queue import QueueBenchmark
+from raftmq.cli.commands.bench.restart import restart
+from raftmq.cli.commands.bench.soak import soak
+from raftmq.cli.commands.bench.suite import everything
+from raftmq.cli.runtime import JsonOption, run
+
+app = typer.Typer(
+    help="How fast it is, beside how fast bare gRPC and the bare disk are on the same machine in the same run.",
+    no_args_is_help=True,
+)
+app.command()(benchmark_command(plain, without=("tls", "chart")))
+for benchmark in (produce, consume, end_to_end, latency):
+    app.command()(benchmark_command(benchmark))
+app.command("calls")(benchmark_command(CallsBenchmark))
+app.command("queue")(benchmark_command(QueueBenchmark))
+app.command()(benchmark_command(failover, kills_nodes=True))
+app.command()(benchmark_command(idle, without=("chart",)))
+app.command()(benchmark_command(restart, without=("chart",), kills_nodes=True))
+app.command()(benchmark_command(soak))
+app.command("all")(everything)
+
+
+@app.command("floor")
+def show_floor(seconds: SecondsOption = 3, directory: DirectoryOption = DIRECTORY, as_json: JsonOption = False) -> None:
+    """Only the bare machine: gRPC echo between two processes, and fdatasync. --seconds is for each measurement."""
+
+    async def command() -> None:
+        with output.notices.status("measuring the bare machine"):
+            result = (await measure_floor(directory, seconds)).result(directory)
+        if as_json:
+            output.show_json(result.as_json())
+        else:
+            output.show(result.render())
+
+    run(command)

@@ -1,0 +1,146 @@
+"""What all subcommands share: options, the order of things, and what is printed."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import os
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, get_type_hints
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.commands.bench import floor
+from raftmq.cli.commands.bench.cluster import BenchCluster, bench_cluster
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.result import Result
+from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.exits import ExitCode
+from raftmq.cli.runtime import DEFAULT_CONFIG, BootstrapOption, ConfigOption, JsonOption, Target, run
+from raftmq.config import load
+from raftmq.testing.history import charts
+
+DIRECTORY = Path("data/bench")
+FLOOR_SECONDS = 1.0
+
+ClusterOption = Annotated[
+    bool, typer.Option("--cluster", help="Start three nodes for it in a new directory, and remove them afterwards.")
+]
+TlsOption = Annotated[bool, typer.Option("--tls", help="With --cluster: with certificates and permissions.")]
+DirectoryOption = Annotated[
+    Path, typer.Option("--directory", metavar="DIR", help="Where the nodes of --cluster keep their data.")
+]
+ChartOption = Annotated[
+    Path | None, typer.Option("--chart", metavar="FILE.svg", help="Draw throughput and latency over time.")
+]
+SecondsOption = Annotated[float, typer.Option("--seconds", min=0.1, help="How long.")]
+RecordsOption = Annotated[
+    int | None, typer.Option("--records", min=1, metavar="N", help="End after N records instead of by time.")
+]
+SizeOption = Annotated[int, typer.Option("--size", min=8, max=1_000_000, help="Bytes of a record's value.")]
+PartitionsOption = Annotated[int, typer.Option("--partitions", min=1)]
+ProducersOption = Annotated[int, typer.Option("--producers", min=1, help="Processes that produce.")]
+BatchOption = Annotated[
+    int, typer.Option("--batch", min=0, help="Records handed in at once; 0: one by one, the client gathers them.")
+]
+InFlightOption = Annotated[
+    int, typer.Option("--in-flight", min=1, max=64, help="Batches of a partition under way from each producer.")
+]
+AcksOption = Annotated[AcksName, typer.Option("--acks", help="Which acknowledgement is waited for.")]
+
+Benchmark = Callable[[BenchCluster, Floors], Awaitable[Result]]
+
+
+@dataclass(frozen=True)  # its signature is that of every command
+class Setup:
+    """Where a benchmark runs and where its result goes: the options of all benchmarks, beside those of each."""
+
+    cluster: ClusterOption = False
+    tls: TlsOption = False
+    chart: ChartOption = None
+    directory: DirectoryOption = DIRECTORY
+    bootstrap: BootstrapOption = None
+    config: ConfigOption = DEFAULT_CONFIG
+    as_json: JsonOption = False
+
+    @property
+    def target(self) -> Target:
+        return Target(self.bootstrap, self.config)
+
+    @property
+    def disk(self) -> Path:
+        """Where files lie on the same disk as the nodes' data; with nodes elsewhere, the working directory."""
+        if self.cluster:
+            return self.directory
+        beside = Path() if self.bootstrap else load(self.config).nodes[0].data.parent
+        return beside if beside.is_dir() else Path()
+
+
+def run_benchmark(setup: Setup, benchmark: Benchmark) -> None:
+    """Measure the floor, then run `benchmark`, print its result. Exit code 1 if a check failed."""
+
+    async def command() -> None:
+        with output.notices.status("measuring the bare machine"):
+            floors = await measure_floor(setup.disk, FLOOR_SECONDS)
+        result = await perform(setup, benchmark, floors)
+        if setup.as_json:
+            output.show_json(result.as_json())
+        else:
+            output.show(result.render())
+            output.notice(where_the_load_is(own=setup.cluster))
+        if setup.chart is not None:
+            drawing = charts.render(f"raftmq bench {result.benchmark}", result.setting, result.panels)
+            await asyncio.to_thread(setup.chart.write_text, drawing)
+        if not result.passed:
+            raise typer.Exit(ExitCode.FAILED)
+
+    run(command)
+
+
+def benchmark_command(
+    function: Callable[..., Benchmark], *, without: tuple[str, ...] = (), kills_nodes: bool = False
+) -> Callable[..., None]:
+    """Make a command of a function that returns a benchmark: it has the options of `function` and, but for those
+    `without`, of `Setup`. `kills_nodes`: it runs only on a cluster of its own, and says so before anything is measured.
+    """
+    own = inspect.signature(function).parameters
+
+    @functools.wraps(function, updated=())  # it may be a class
+    def command(**options: Any) -> None:
+        setup = Setup(**{name: value for name, value in options.items() if name not in own})
+        if kills_nodes and not setup.cluster:
+            complaint = "nodes are killed, which is done only to a cluster of its own"
+            raise typer.BadParameter(complaint, param_hint="--cluster")
+        run_benchmark(setup, function(**{name: options[name] for name in own}))
+
+    shared = [option for name, option in inspect.signature(Setup).parameters.items() if name not in without]
+    before = [option for option in shared if option.name in ("cluster", "tls")]
+    hints = get_type_hints(Setup, include_extras=True) | get_type_hints(function, include_extras=True)
+    command.__annotations__ = {name: hint for name, hint in hints.items() if name not in ("return", *without)}
+    command.__signature__ = inspect.Signature([*before, *own.values(), *shared[len(before) :]])  # type: ignore[attr-defined]
+    return command
+
+
+async def measure_floor(directory: Path, seconds: float) -> Floors:
+    await asyncio.to_thread(directory.mkdir, parents=True, exist_ok=True)
+    return await floor.measure(directory, seconds)
+
+
+async def perform(setup: Setup, benchmark: Benchmark, floors: Floors) -> Result:
+    """One benchmark on its stage."""
+    with output.notices.status("running"):
+        async with bench_cluster(setup.target, setup.directory if setup.cluster else None, tls=setup.tls) as cluster:
+            result = await benchmark(cluster, floors)
+            cluster.keep = not result.passed
+    return result
+
+
+def where_the_load_is(*, own: bool) -> str:
+    """What a reader of any figure has to know."""
+    cores = len(os.sched_getaffinity(0))
+    nodes = "the three nodes, the load and the measuring itself" if own else "the load and the measuring itself"
+    return f"{nodes} share {cores} core{'' if cores == 1 else 's'} of this machine"

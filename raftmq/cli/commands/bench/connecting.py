@@ -1,0 +1,84 @@
+"""How a benchmark and the processes of its loads connect: as the environment says, as any program's client."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any, cast
+
+import grpc.aio
+
+import raftmq
+from raftmq.cli.commands.bench.floor import OPTIONS
+from raftmq.cli.commands.bench.workers import certificate
+from raftmq.cli.runtime import TLS_VARIABLE
+from raftmq.client import Client
+from raftmq.client._net.connection import NodeChannel, parse_addresses
+from raftmq.client._net.login import Metadata, session_of
+from raftmq.common.tls.client import Credentials, open_channel
+from raftmq.v1 import broker_pb2
+
+SIGN_IN_MS = 30_000
+
+
+def connect(addresses: str) -> Client:
+    return raftmq.connect(addresses, tls=certificate())
+
+
+@asynccontextmanager
+async def dialled(addresses: Iterable[str]) -> AsyncIterator[Mapping[str, grpc.aio.Channel]]:
+    """A connected channel to each address, for loads that speak by the generated stubs. Raises RaftmqError."""
+    channels = {address: open_channel(address, certificate(), OPTIONS) for address in addresses}
+    await asyncio.gather(*(channel.channel_ready() for channel in channels.values()))
+    shown = await _identity(next(iter(channels)))
+    yield {address: cast(grpc.aio.Channel, _Signed(channel, shown)) for address, channel in channels.items()}
+    for channel in channels.values():
+        await channel.close(grace=None)
+
+
+async def _identity(address: str) -> Metadata | None:
+    """What each call has to show; None: nothing, or the connection's certificate does. Raises RaftmqError."""
+    if (file := certificate()) is None:
+        return None
+    credentials = Credentials(file)
+    session = session_of("", None, None, None, credentials)
+    node = NodeChannel(parse_addresses(address)[0], session, credentials)
+    try:
+        # The client signs in where the node asks for it.
+        await node.call(node.broker.GetMetadata, broker_pb2.GetMetadataRequest(), timeout_ms=SIGN_IN_MS)
+        return session.metadata
+    finally:
+        await node.close()
+        await session.close()
+
+
+class _Signed:
+    """A channel whose calls all have the same metadata. An interceptor would cost more than some calls take."""
+
+    def __init__(self, channel: grpc.aio.Channel, metadata: Metadata | None) -> None:
+        self._channel = channel
+        self._metadata = metadata
+
+    def __getattr__(self, kind: str) -> Any:
+        """`kind`: ``unary_unary`` and the like, by which generated stubs make their methods."""
+        make = getattr(self._channel, kind)
+        return lambda *path, **options: partial(make(*path, **options), metadata=self._metadata)
+
+
+@contextmanager
+def using(tls: Path | raftmq.Tls | None) -> Iterator[None]:
+    """Connect with `tls` in this block, also in processes that are started there."""
+    before = os.environ.pop(TLS_VARIABLE, None)
+    file = tls.ca if isinstance(tls, raftmq.Tls) else tls
+    if file is not None:
+        os.environ[TLS_VARIABLE] = str(file)
+    try:
+        yield
+    finally:
+        os.environ.pop(TLS_VARIABLE, None)
+        if before is not None:
+            os.environ[TLS_VARIABLE] = before

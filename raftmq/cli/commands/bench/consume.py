@@ -1,0 +1,61 @@
+"""``raftmq bench consume``: read a backlog."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.cluster import BenchCluster
+from raftmq.cli.commands.bench.common import BatchOption, Benchmark, PartitionsOption, SizeOption
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.loads import Consume, Setting
+from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Result
+from raftmq.cli.output import plural
+from raftmq.client import Acks
+from raftmq.testing.history import statistics
+from raftmq.testing.history.charts import Line, Panel
+
+
+def consume(
+    records: Annotated[int, typer.Option(min=1, metavar="N", help="How long the backlog is.")] = 2_000_000,
+    size: SizeOption = 100,
+    partitions: PartitionsOption = 3,
+    consumers: Annotated[int, typer.Option(min=1, help="Processes that share the partitions.")] = 1,
+    batch: BatchOption = 1000,
+) -> Benchmark:
+    """Fill a topic, then read it from the beginning to the end."""
+    if consumers > partitions:
+        raise typer.BadParameter("each needs a partition at least", param_hint="--consumers")
+    setting = Setting(partitions, 1, size, batch, 8, Acks.ALL, None, records)
+    return lambda cluster, floors: measure(cluster, floors, setting, consumers)
+
+
+async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consumers: int) -> Result:
+    topic = await cluster.create_topic("consume", setting.partitions)
+    await produce.load(cluster, setting, topic.name)
+    ends = await cluster.high_watermarks(topic.name)
+    loads = {}
+    for position in range(consumers):
+        mine = {partition: end for partition, end in ends.items() if partition % consumers == position}
+        loads[f"consumer {position + 1}"] = Consume(cluster.addresses, topic.name, dict.fromkeys(mine, 0), mine)
+    outcomes, usage = await cluster.run(loads)
+    await cluster.drop_topic(topic.name)
+    began = min(outcome.began for outcome in outcomes)
+    samples = [sample for outcome in outcomes for sample in outcome.samples]
+    read = sum(outcome.records for outcome in outcomes)
+    there = sum(ends.values())
+    rate = statistics.rate(samples, began)
+    return Result(
+        benchmark="consume",
+        setting=f"{there:,} records of {setting.size:,} B in batches of {setting.batch:,}, written just before, "
+        f"{plural(setting.partitions, 'partition')}, {plural(consumers, 'consumer')}",
+        figures=(
+            Figure("read", rate, "records/s"),
+            Figure("", rate * setting.size / MEGABYTE, "MB/s", floors.stream_megabytes),
+        ),
+        usage=usage,
+        checks=(Check("all read", read == there, f"{there:,} there, {read:,} read"),),
+        panels=(Panel("throughput", "records/s", (Line("read", statistics.throughput(samples, began)),)),),
+    )

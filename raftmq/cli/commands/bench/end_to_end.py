@@ -1,0 +1,105 @@
+"""``raftmq bench end-to-end``: produce, with consumers reading along."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.cluster import BenchCluster
+from raftmq.cli.commands.bench.common import (
+    AcksOption,
+    BatchOption,
+    Benchmark,
+    InFlightOption,
+    PartitionsOption,
+    ProducersOption,
+    RecordsOption,
+    SecondsOption,
+    SizeOption,
+)
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.loads import Consume, Consumed, Produced, Setting
+from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result, latency_panel
+from raftmq.cli.commands.bench.usage import Usage
+from raftmq.cli.commands.bench.workers import working
+from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.output import plural
+from raftmq.client import Acks
+from raftmq.testing.history import statistics
+from raftmq.testing.history.charts import Line, Panel
+
+
+def end_to_end(
+    seconds: SecondsOption = 20,
+    records: RecordsOption = None,
+    size: SizeOption = 100,
+    acks: AcksOption = AcksName.ALL,
+    partitions: PartitionsOption = 3,
+    producers: ProducersOption = 1,
+    consumers: Annotated[int, typer.Option(min=1, help="Processes that each read the whole topic.")] = 1,
+    batch: BatchOption = 1000,
+    in_flight: InFlightOption = 8,
+) -> Benchmark:
+    """Produce while consumers read along: how fast, and how long from handing in to being read."""
+    setting = Setting(partitions, producers, size, batch, in_flight, Acks[acks.name], seconds, records)
+    return lambda cluster, floors: measure(cluster, floors, setting, consumers)
+
+
+async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, consumers: int) -> Result:
+    topic = await cluster.create_topic("end-to-end", setting.partitions)
+    produced, read, usage = await _load(cluster, setting, topic.name, consumers)
+    first = read[0]
+    checks = await produce.checked(cluster, topic.name, produced)
+    there = sum((await cluster.high_watermarks(topic.name)).values())
+    await cluster.drop_topic(topic.name)
+    return Result(
+        benchmark="end-to-end",
+        setting=f"{setting}, {plural(consumers, 'consumer')} reading along",
+        figures=(
+            *produce.rates(produced, setting.size, floors),
+            Figure("read by each consumer", statistics.rate(first.samples, produced.began), "records/s"),
+        ),
+        latencies=(
+            Latency("acknowledgement", statistics.latencies(produced.samples)),
+            Latency("until it was read", statistics.latencies(first.samples)),
+        ),
+        usage=usage,
+        checks=(*checks, all_read(there, read)),
+        panels=_panels(produced, first),
+        payload_bytes=produced.acknowledged * setting.size,
+    )
+
+
+def all_read(there: int, read: Sequence[Consumed]) -> Check:
+    """Every consumer got every record that the topic holds."""
+    counts = [record.records for record in read]
+    return Check("all read", all(count == there for count in counts), f"{there:,} there, read: {counts}")
+
+
+async def _load(
+    cluster: BenchCluster, setting: Setting, topic: str, consumers: int
+) -> tuple[Produced, list[Consumed], Sequence[Usage]]:
+    starts = dict.fromkeys(range(setting.partitions), 0)
+    async with working([Consume(cluster.addresses, topic, starts)] * consumers) as readers:
+        for reader in readers:
+            reader.begin()
+        produced, usage = await produce.load(
+            cluster, setting, topic, {f"consumer {position}": reader.pid for position, reader in enumerate(readers, 1)}
+        )
+        ends = await cluster.high_watermarks(topic)
+        for reader in readers:
+            reader.end(ends)
+        return produced, [await reader.outcome() for reader in readers], usage
+
+
+def _panels(produced: Produced, read: Consumed) -> tuple[Panel, ...]:
+    throughput, latency = produce.panels(produced)
+    reading = Line("read", statistics.throughput(read.samples, produced.began))
+    return (
+        Panel(throughput.title, throughput.unit, (*throughput.lines, reading)),
+        latency,
+        latency_panel("time until it was read", read.samples, produced.began),
+    )

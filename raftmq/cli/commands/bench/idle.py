@@ -1,0 +1,68 @@
+"""``raftmq bench idle``: what partitions cost while nothing happens, and what they cost to create and to move."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Annotated
+
+import typer
+
+from raftmq.cli.commands.bench.cluster import BenchCluster
+from raftmq.cli.commands.bench.common import Benchmark, SecondsOption
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Result
+from raftmq.cli.commands.bench.usage import Usage, watching
+from raftmq.cli.exits import CommandError
+from raftmq.common.ids import NodeId
+
+SETTLE_SECONDS = 5.0
+"""After creating: what is still going on then is not what idle means."""
+
+
+def idle(partitions: Annotated[int, typer.Option(min=1, max=10_000)] = 1000, seconds: SecondsOption = 60) -> Benchmark:
+    """Create many partitions, leave them alone, and look at the nodes; with --cluster, kill one of them at the end."""
+    return lambda cluster, floors: measure(cluster, floors, partitions, seconds)
+
+
+async def measure(cluster: BenchCluster, _floors: Floors, partitions: int, seconds: float) -> Result:
+    """Raises CommandError where the nodes do not run on this machine."""
+    if not cluster.processes:
+        raise CommandError("the nodes do not run on this machine: nothing can be seen of them")
+    began = time.monotonic()
+    topic = await cluster.create_topic("idle", partitions)
+    created = time.monotonic() - began
+    await asyncio.sleep(SETTLE_SECONDS)
+    epochs = await cluster.epochs(topic.name)
+    async with watching(cluster.processes) as watch:
+        await asyncio.sleep(seconds)
+    usage = watch.usage()
+    elections = await cluster.epochs(topic.name) - epochs
+    figures = [*_figures(usage), Figure("created, all with leaders", created, "s")]
+    if cluster.is_own:
+        figures.append(Figure("all with leaders after SIGKILL of a node", await _fail_one(cluster, topic.name), "s"))
+    await cluster.drop_topic(topic.name)
+    return Result(
+        benchmark="idle",
+        setting=f"{partitions:,} partitions of three replicas, {seconds:g} s without a client",
+        figures=figures,
+        usage=usage,
+        checks=(Check("no elections", elections == 0, f"{elections} terms passed"),),
+    )
+
+
+def _figures(usage: tuple[Usage, ...]) -> tuple[Figure, Figure]:
+    """Of the node that needs most."""
+    return (
+        Figure("CPU of the busiest node", max(process.cpu_share for process in usage) * 100, "% of a core"),
+        Figure("memory of the largest node", max(process.memory_max for process in usage) / MEGABYTE, "MB"),
+    )
+
+
+async def _fail_one(cluster: BenchCluster, topic: str) -> float:
+    """Seconds from the death of a node until other nodes lead all that it led."""
+    node = NodeId(cluster.own.nodes[-1])
+    began = time.monotonic()
+    await cluster.own.kill(node)
+    await cluster.wait_leaders(topic, without=node)
+    return time.monotonic() - began

@@ -1,0 +1,144 @@
+"""``raftmq bench plain``: what a plain program gets, which uses the client as its documentation shows."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+
+import raftmq
+from raftmq.cli.commands.bench.cluster import BenchCluster
+from raftmq.cli.commands.bench.common import Benchmark, SecondsOption, SizeOption
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.result import Check, Figure, Latency, Result
+from raftmq.cli.commands.bench.workers import Signals
+from raftmq.common.frozen import frozen
+from raftmq.testing.history import statistics
+
+CALLERS = 64
+HANDED_IN = 1_000
+"""Records between two looks at the clock, and records of a ready-made batch."""
+GROUP = "workers"
+
+
+@dataclass(slots=True)
+class Measured:
+    rates: dict[str, float] = field(default_factory=dict)
+    """Records a second, by what the program did."""
+    alone: list[float] = field(default_factory=list)
+    """Seconds from sending a record to its receipt, with no other under way."""
+    acknowledged: int = 0
+    read: int = 0
+    worked_on: int = 0
+
+
+@frozen
+class PlainProgram:
+    """Sends, reads and works on the records of one topic, each for `seconds`, one way after the other."""
+
+    addresses: str
+    topic: str
+    size: int
+    seconds: float
+
+    async def run(self, signals: Signals) -> Measured:
+        measured = Measured()
+        async with raftmq.connect(self.addresses) as client:
+            async with client.producer(self.topic) as producer:
+                await producer.send(self._value())
+                measured.acknowledged = 1
+                await signals.started()
+                for name, send in (
+                    ("record after record", self._one_by_one),
+                    ("ready-made batches", self._batches),
+                    (f"{CALLERS} callers, a record each", self._callers),
+                ):
+                    began = time.monotonic()
+                    sent = await send(producer)
+                    measured.rates[name] = sent / (time.monotonic() - began)
+                    measured.acknowledged += sent
+                await self._call(producer, measured.alone, time.monotonic() + self.seconds)
+                measured.acknowledged += len(measured.alone)
+            await self._timed(measured, "read a backlog", lambda: self._read(client, measured))
+            await self._timed(measured, "queue, receive and acknowledge", lambda: self._work(client, measured))
+        return measured
+
+    def _value(self) -> bytes:
+        return os.urandom(self.size)
+
+    async def _one_by_one(self, producer: raftmq.Producer) -> int:
+        receipts: list[asyncio.Future[raftmq.RecordReceipt]] = []
+        end, value = time.monotonic() + self.seconds, self._value()
+        while time.monotonic() < end:
+            receipts += [await producer.enqueue(value) for _ in range(HANDED_IN)]
+        await producer.flush()
+        return len([receipt.result() for receipt in receipts])
+
+    async def _batches(self, producer: raftmq.Producer) -> int:
+        records = [raftmq.NewRecord(self._value()) for _ in range(HANDED_IN)]
+        receipts, end = [], time.monotonic() + self.seconds
+        while time.monotonic() < end:
+            receipts.append(await producer.enqueue_batch(records))
+        await producer.flush()
+        return sum(receipt.result().count for receipt in receipts)
+
+    async def _callers(self, producer: raftmq.Producer) -> int:
+        end, latencies = time.monotonic() + self.seconds, list[float]()
+        await asyncio.gather(*(self._call(producer, latencies, end) for _ in range(CALLERS)))
+        return len(latencies)
+
+    async def _call(self, producer: raftmq.Producer, latencies: list[float], end: float) -> None:
+        now, value = time.monotonic(), self._value()
+        while now < end:
+            await producer.send(value)
+            before, now = now, time.monotonic()
+            latencies.append(now - before)
+
+    @staticmethod
+    async def _timed(measured: Measured, name: str, work: Callable[[], Awaitable[int]]) -> None:
+        began = time.monotonic()
+        measured.rates[name] = await work() / (time.monotonic() - began)
+
+    async def _read(self, client: raftmq.Client, measured: Measured) -> int:
+        async with client.consumer(self.topic, start="earliest", until="high_watermark") as consumer:
+            async for record in consumer:
+                measured.read += len(record.value or b"") == self.size
+        return measured.read
+
+    async def _work(self, client: raftmq.Client, measured: Measured) -> int:
+        stop, end = asyncio.Event(), time.monotonic() + self.seconds
+
+        async def handle(_: raftmq.QueueMessage) -> None:
+            measured.worked_on += 1
+            if measured.worked_on == measured.acknowledged or time.monotonic() > end:
+                stop.set()
+
+        async with client.queue(self.topic, GROUP, prefetch=100) as worker:
+            await worker.run(handle, concurrency=100, stop=stop)
+        return measured.worked_on
+
+
+def plain(seconds: SecondsOption = 3, size: SizeOption = 100) -> Benchmark:
+    """What a plain Python program gets: one process, one topic of one partition, all settings as they are. --seconds is
+    for each way of sending."""
+    return lambda cluster, floors: measure(cluster, floors, size, seconds)
+
+
+async def measure(cluster: BenchCluster, floors: Floors, size: int, seconds: float) -> Result:
+    topic = await cluster.create_topic("plain", 1)
+    await cluster.wait_in_sync(topic.name)
+    program = PlainProgram(cluster.addresses, topic.name, size, seconds)
+    (measured,), usage = await cluster.run({"program": program})
+    there = sum((await cluster.high_watermarks(topic.name)).values())
+    await cluster.drop_topic(topic.name)
+    evidence = f"{measured.acknowledged:,} acknowledged, {there:,} there, {measured.read:,} read"
+    return Result(
+        benchmark="plain",
+        setting=f"{size:,} B, acks=all, one partition, one Python process, {seconds:g} s each",
+        figures=tuple(Figure(name, rate, "records/s") for name, rate in measured.rates.items()),
+        latencies=(Latency("one record in flight", statistics.percentiles(measured.alone), floors.durable_call),),
+        usage=usage,
+        checks=(Check("counted", measured.acknowledged == there == measured.read, evidence),),
+    )

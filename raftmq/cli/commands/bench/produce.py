@@ -1,0 +1,111 @@
+"""``raftmq bench produce``: as many records as the cluster acknowledges."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from raftmq.cli.commands.bench.cluster import BenchCluster, counted
+from raftmq.cli.commands.bench.common import (
+    AcksOption,
+    BatchOption,
+    Benchmark,
+    InFlightOption,
+    PartitionsOption,
+    ProducersOption,
+    RecordsOption,
+    SecondsOption,
+    SizeOption,
+)
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.loads import Produced, Setting, together
+from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
+from raftmq.cli.commands.bench.usage import Usage
+from raftmq.cli.commands.produce import AcksName
+from raftmq.cli.exits import CommandError
+from raftmq.client import Acks
+from raftmq.testing.history import statistics
+from raftmq.testing.history.charts import Line, Panel
+
+WARM_UP_SHARE, WARM_UP_SECONDS_MAX = 0.2, 60.0
+"""Caches and buffers fill at first, which says nothing of what comes later."""
+
+
+def produce(
+    seconds: SecondsOption = 20,
+    records: RecordsOption = None,
+    size: SizeOption = 100,
+    acks: AcksOption = AcksName.ALL,
+    partitions: PartitionsOption = 3,
+    producers: ProducersOption = 1,
+    batch: BatchOption = 1000,
+    in_flight: InFlightOption = 8,
+) -> Benchmark:
+    """As many records as the cluster acknowledges, with what the nodes use meanwhile."""
+    setting = Setting(partitions, producers, size, batch, in_flight, Acks[acks.name], seconds, records)
+    return lambda cluster, floors: measure(cluster, floors, setting)
+
+
+async def measure(cluster: BenchCluster, floors: Floors, setting: Setting) -> Result:
+    topic = await cluster.create_topic("produce", setting.partitions)
+    epochs = await cluster.epochs(topic.name)
+    produced, usage = await load(cluster, setting, topic.name)
+    elections = await cluster.epochs(topic.name) - epochs
+    checks = await checked(cluster, topic.name, produced)
+    await cluster.drop_topic(topic.name)
+    return Result(
+        benchmark="produce",
+        setting=str(setting),
+        figures=(*rates(produced, setting.size, floors), Figure("elections meanwhile", elections, "")),
+        latencies=(Latency("acknowledgement", statistics.latencies(produced.samples)),),
+        usage=usage,
+        checks=checks,
+        panels=panels(produced),
+        payload_bytes=produced.acknowledged * setting.size,
+    )
+
+
+async def load(
+    cluster: BenchCluster, setting: Setting, topic: str, others: Mapping[str, int] | None = None
+) -> tuple[Produced, Sequence[Usage]]:
+    """Produce to a topic, and what it cost; `others` are processes (name and pid) to look at as well.
+
+    Raises CommandError if nothing was acknowledged.
+    """
+    description = await cluster.client.admin.describe_topic(topic)
+    loads = enumerate(setting.loads(cluster.addresses, description), 1)
+    producers = {f"producer {position}": load for position, load in loads}
+    outcomes, usage = await cluster.run(producers, others, warm_up(setting))
+    produced = together(outcomes)
+    if not produced.samples:
+        raise CommandError(f"nothing was acknowledged; errors: {dict(produced.failures)}")
+    return produced, usage
+
+
+def warm_up(setting: Setting) -> float:
+    """Seconds after which the growth of memory is looked at."""
+    return min(WARM_UP_SHARE * (setting.seconds or 0.0), WARM_UP_SECONDS_MAX)
+
+
+async def checked(cluster: BenchCluster, topic: str, produced: Produced) -> tuple[Check, ...]:
+    """Of a topic that was empty before."""
+    failed = ", ".join(f"{count:,} {reason}" for reason, count in sorted(produced.failures.items()))
+    return (
+        await counted(cluster, topic, produced.acknowledged, produced.unknown),
+        Check("none failed", not failed, failed or f"{produced.acknowledged:,} records"),
+    )
+
+
+def rates(produced: Produced, size: int, floors: Floors) -> tuple[Figure, Figure]:
+    per_second = statistics.rate(produced.samples, produced.began)
+    return (
+        Figure("acknowledged", per_second, "records/s"),
+        Figure("", per_second * size / MEGABYTE, "MB/s", floors.stream_megabytes),
+    )
+
+
+def panels(produced: Produced) -> tuple[Panel, ...]:
+    throughput = Line("acknowledged", statistics.throughput(produced.samples, produced.began))
+    return (
+        Panel("throughput", "records/s", (throughput,)),
+        latency_panel("time to acknowledgement", produced.samples, produced.began),
+    )

@@ -1,0 +1,434 @@
+"""``raftmq bench queue``: messages that are leased, scheduled and held, and what a committed offset costs."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Annotated
+
+import grpc.aio
+import typer
+
+from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.cluster import BenchCluster, counted
+from raftmq.cli.commands.bench.common import PartitionsOption, SecondsOption, SizeOption
+from raftmq.cli.commands.bench.connecting import dialled
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.loads import Setting
+from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result, latency_panel
+from raftmq.cli.commands.bench.usage import Usage
+from raftmq.cli.commands.bench.workers import Signals, run_all, working
+from raftmq.cli.exits import CommandError
+from raftmq.cli.output import plural
+from raftmq.client import Acks, TopicDescription
+from raftmq.client.queue_admin import QueueCounts
+from raftmq.common.frozen import frozen
+from raftmq.testing.history import statistics
+from raftmq.testing.history.charts import Line, Panel
+from raftmq.testing.history.statistics import Sample
+from raftmq.v1 import broker_pb2, broker_pb2_grpc, groups_pb2, groups_pb2_grpc, queue_pb2, queue_pb2_grpc, types_pb2
+
+WORK, HOLD = "work", "hold"
+"""Two groups of one topic: each gets all of its records."""
+SCHEDULED = 10_000
+LEAD_SECONDS = 4.0
+"""How long after the first of them is written the scheduled records are due: they have to be there by then."""
+LATE_SECONDS_MAX = 120.0
+HOLD_SECONDS_MAX = 300.0
+HOLD_BATCH = 1000
+LEASE_MS = 12 * 3600 * 1000
+"""The longest: no lease runs out while something is counted."""
+
+
+@dataclass(frozen=True)
+class QueueBenchmark:
+    """Receive and Ack, the memory of leased messages, scheduled records, and committed offsets beside produced records.
+
+    --seconds is for receiving and acknowledging; committing has half of it.
+    """
+
+    seconds: SecondsOption = 10
+    messages: Annotated[
+        int, typer.Option(min=1, metavar="N", help="How many wait, and how many are leased at once in the end.")
+    ] = 1_000_000
+    workers: Annotated[int, typer.Option(min=1, help="Each with one call under way; all in one process.")] = 8
+    batch: Annotated[int, typer.Option(min=1, max=10_000, help="Messages of one Receive, and of one Ack.")] = 100
+    size: SizeOption = 100
+    partitions: PartitionsOption = 3
+
+    def __str__(self) -> str:
+        return (
+            f"{self.seconds:g} s, {self.messages:,} messages of {self.size:,} B, "
+            f"{plural(self.partitions, 'partition')}, {plural(self.workers, 'worker')} in one process, each with one "
+            f"call in flight, batches of {self.batch:,}, straight at the leaders; held in batches of {HOLD_BATCH:,}; "
+            f"{SCHEDULED:,} scheduled for one moment"
+        )
+
+    @property
+    def backlog(self) -> Setting:
+        batch = max(100_000 // self.size, 1)
+        return Setting(self.partitions, 1, self.size, batch, 8, Acks.ALL, None, self.messages)
+
+    async def __call__(self, cluster: BenchCluster, floors: Floors) -> Result:
+        topic = await cluster.create_topic("queue", self.partitions)
+        await produce.load(cluster, self.backlog, topic.name)
+        there = sum((await cluster.high_watermarks(topic.name)).values())
+        parts = [
+            await _work(cluster, floors, self, topic),
+            await _hold(cluster, self, topic, there),
+            await _schedule(cluster, self),
+            await _commit(cluster, floors, self),
+        ]
+        await cluster.drop_topic(topic.name)
+        return Result(
+            benchmark="queue",
+            setting=str(self),
+            figures=[figure for part in parts for figure in part.figures],
+            latencies=[latency for part in parts for latency in part.latencies],
+            usage=parts[0].usage,
+            checks=[check for part in parts for check in part.checks],
+            panels=parts[0].panels,
+            notes=[note for part in parts for note in part.notes],
+        )
+
+
+@frozen
+class Part:
+    """What one of the four parts has found."""
+
+    figures: Sequence[Figure]
+    latencies: Sequence[Latency] = ()
+    checks: Sequence[Check] = ()
+    usage: Sequence[Usage] = ()
+    panels: Sequence[Panel] = ()
+    notes: Sequence[str] = ()
+
+
+# -- receive and ack ---------------------------------------------------------------------------------------------
+
+
+async def _work(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark, topic: TopicDescription) -> Part:
+    load = await _taking(cluster, setting, topic, WORK, setting.messages, setting.seconds)
+    (taken,), usage = await cluster.run({"workers": load})
+    if not taken.settled:
+        raise CommandError(f"nothing was acknowledged; errors: {dict(taken.failures)}")
+    calls = (len(taken.received) + len(taken.settled)) / (taken.settled[-1].at - taken.began)
+    return Part(
+        figures=(
+            Figure("received and acknowledged", statistics.rate(taken.settled, taken.began), "messages/s"),
+            Figure("Receive and Ack", calls, "calls/s", floors.calls),
+        ),
+        latencies=(
+            Latency("Receive", statistics.percentiles([sample.latency for sample in taken.received])),
+            Latency("Ack", statistics.percentiles([sample.latency for sample in taken.settled]), floors.durable_call),
+        ),
+        checks=(*_given_once(taken, "worked on"), _acknowledged(taken, await _counts(cluster, topic.name, WORK))),
+        usage=usage,
+        panels=_panels(taken),
+    )
+
+
+def _given_once(taken: Taken, what: str) -> tuple[Check, Check]:
+    failed = ", ".join(f"{count:,} {reason}" for reason, count in sorted(taken.failures.items()))
+    twice = taken.messages - taken.different
+    return (
+        Check(f"{what}: none twice", twice == 0, f"{taken.messages:,} received, {twice:,} of them twice"),
+        Check(f"{what}: none failed", not failed, failed or f"{taken.messages:,} messages"),
+    )
+
+
+def _acknowledged(taken: Taken, counts: Sequence[QueueCounts]) -> Check:
+    """Whether the group counts what was acknowledged, and no more than that and what may have been."""
+    done = sum(partition.acked for partition in counts)
+    passed = taken.acknowledged <= done <= taken.acknowledged + taken.unknown
+    return Check("worked on: counted", passed, f"{taken.acknowledged:,} acknowledged; the group counts {done:,}")
+
+
+def _panels(taken: Taken) -> tuple[Panel, ...]:
+    received = Line("received", statistics.throughput(taken.received, taken.began))
+    acknowledged = Line("acknowledged", statistics.throughput(taken.settled, taken.began))
+    return (
+        Panel("throughput", "messages/s", (received, acknowledged)),
+        latency_panel("time of Receive", taken.received, taken.began),
+        latency_panel("time of Ack", taken.settled, taken.began),
+    )
+
+
+# -- messages that are leased and not acknowledged -------------------------------------------------------------------
+
+
+async def _hold(cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, there: int) -> Part:
+    load = await _taking(cluster, setting, topic, HOLD, there, HOLD_SECONDS_MAX)
+    (taken,), usage = await cluster.run({"workers": load})
+    leased = sum(partition.leased for partition in await _counts(cluster, topic.name, HOLD))
+    found = [Figure(f"leased, {HOLD_BATCH:,} at a time", statistics.rate(taken.received, taken.began), "messages/s")]
+    nodes = [process for process in usage if process.name.startswith("node ")]
+    if nodes:
+        growth = max(node.memory_last - node.memory_first for node in nodes) / MEGABYTE
+        found.append(Figure(f"memory for {leased:,} leased, of the node that grew most", growth, "MB"))
+    sizes = ", ".join(
+        f"{node.name} from {node.memory_first / MEGABYTE:,.0f} to {node.memory_last / MEGABYTE:,.0f} MB"
+        for node in nodes
+    )
+    return Part(
+        figures=found,
+        checks=(
+            Check("held: counted", leased == there, f"{there:,} there; the group counts {leased:,} leased"),
+            *_given_once(taken, "held"),
+        ),
+        notes=(f"memory while they were leased: {sizes}",) if nodes else (),
+    )
+
+
+# -- scheduled records -------------------------------------------------------------------------------------------
+
+
+async def _schedule(cluster: BenchCluster, setting: QueueBenchmark) -> Part:
+    topic = await cluster.create_topic("scheduled", setting.partitions)
+    load = await _taking(cluster, setting, topic, WORK, SCHEDULED, LATE_SECONDS_MAX)
+    async with working([load]) as workers:
+        due, spare = await _write_scheduled(cluster, topic, setting.size)
+        (taken,) = await run_all(workers)
+    there = await counted(cluster, topic.name, SCHEDULED, 0)
+    await cluster.drop_topic(topic.name)
+    if not taken.received:
+        raise CommandError(f"no scheduled record was delivered; errors: {dict(taken.failures)}")
+    late = [sample._replace(latency=sample.at - due) for sample in taken.received]
+    earliest = min(sample.latency for sample in late)
+    return Part(
+        figures=(Figure(f"{SCHEDULED:,} scheduled: the last delivered, after due", late[-1].latency, "s"),),
+        latencies=(Latency("scheduled, delivered after due", statistics.latencies(late)),),
+        checks=(
+            Check("scheduled: all delivered", taken.different == SCHEDULED, f"{taken.different:,} of {SCHEDULED:,}"),
+            Check("scheduled: written in time", spare > 0, f"{spare * 1000:,.0f} ms before they were due"),
+            Check("scheduled: none too early", earliest >= 0, f"the first {earliest * 1000:,.0f} ms after it was due"),
+            *_given_once(taken, "scheduled"),
+            there._replace(name="scheduled: counted"),
+        ),
+    )
+
+
+async def _write_scheduled(cluster: BenchCluster, topic: TopicDescription, size: int) -> tuple[float, float]:
+    """When they are due, in seconds of CLOCK_MONOTONIC, and how long before that the last one was acknowledged."""
+    deliver_at_ms = int((time.time() + LEAD_SECONDS) * 1000) + 1
+    due = time.monotonic() + deliver_at_ms / 1000 - time.time()
+    partitions = len(topic.partitions)
+    async with cluster.client.producer(topic.name) as producer:
+        receipts = [
+            await producer.enqueue(bytes(size), partition=position % partitions, deliver_at_ms=deliver_at_ms)
+            for position in range(SCHEDULED)
+        ]
+        await asyncio.gather(*receipts)
+    return due, due - time.monotonic()
+
+
+# -- committed offsets -------------------------------------------------------------------------------------------
+
+
+async def _commit(cluster: BenchCluster, floors: Floors, setting: QueueBenchmark) -> Part:
+    topic = await cluster.create_topic("commit", 1)
+    group = topic.name
+    await cluster.client.groups.reset(group, topic.name, 0)  # the group exists, and has a coordinator
+    coordinator = (await cluster.client.groups.describe(group)).coordinator
+    if coordinator is None:
+        raise CommandError("no node knows the group's coordinator")
+    nodes = await cluster.addresses_of_nodes()
+    leader = (await cluster.leaders(topic))[0]
+    load = ProduceAndCommit(topic.name, group, leader, nodes[coordinator], setting.size, setting.seconds / 2)
+    async with working([load]) as workers:
+        (outcome,) = await run_all(workers)
+    there = await counted(cluster, topic.name, len(outcome.produced), 0)
+    committed = (await cluster.client.groups.committed(group))[(topic.name, 0)].offset
+    await cluster.client.groups.delete(group)
+    await cluster.drop_topic(topic.name)
+    return _compared(outcome, floors, there, committed)
+
+
+def _compared(outcome: Committed, floors: Floors, there: Check, committed: int) -> Part:
+    produced, commits = statistics.percentiles(outcome.produced), statistics.percentiles(outcome.committed)
+    last = len(outcome.committed)
+    return Part(
+        figures=(Figure("committing an offset: its median to that of producing", commits.p50 / produced.p50, "times"),),
+        latencies=(
+            Latency("produce of one record", produced, floors.durable_call),
+            Latency("commit of one offset", commits, floors.durable_call),
+        ),
+        checks=(
+            there._replace(name="produced: counted"),
+            Check("committed: the last one holds", committed == last, f"{last:,} sent last, {committed:,} is there"),
+        ),
+    )
+
+
+# -- what they share ---------------------------------------------------------------------------------------------
+
+
+async def _taking(
+    cluster: BenchCluster, setting: QueueBenchmark, topic: TopicDescription, group: str, expected: int, seconds: float
+) -> Take:
+    """The load of a new group."""
+    await cluster.client.queues.set_group(topic.name, group)
+    batch = HOLD_BATCH if group == HOLD else setting.batch
+    return Take(topic.name, group, await cluster.leaders(topic), setting.workers, batch, expected, seconds)
+
+
+async def _counts(cluster: BenchCluster, topic: str, group: str) -> Sequence[QueueCounts]:
+    return (await cluster.client.queues.describe_group(topic, group))[1]
+
+
+# -- loads -------------------------------------------------------------------------------------------------------------
+
+# Bare stubs, straight at the leaders, as a thin client sends them.
+
+
+DEADLINE_SECONDS = 30.0
+WAIT_MS = 250
+"""How long a call waits at a partition that has nothing, before its worker tries the next."""
+BYTES_MAX = 4 * 1024 * 1024
+PARTITION_SHIFT = 48
+
+
+@dataclass(slots=True)
+class Taken:
+    """What workers were given, and what was acknowledged of it. Times of CLOCK_MONOTONIC in seconds."""
+
+    began: float = 0.0
+    received: list[Sample] = field(default_factory=list)
+    """One per answer that had messages; its latency is that of the call."""
+    settled: list[Sample] = field(default_factory=list)
+    """One per answered Ack."""
+    different: int = 0
+    """Messages received, each counted once however often it came."""
+    unknown: int = 0
+    """Messages whose Ack failed, and may have been taken all the same."""
+    failures: Counter[str] = field(default_factory=Counter)
+    """Status or reason of an error -> messages, or calls that would have brought some."""
+
+    @property
+    def messages(self) -> int:
+        return sum(sample.records for sample in self.received)
+
+    @property
+    def acknowledged(self) -> int:
+        return sum(sample.records for sample in self.settled)
+
+
+@dataclass
+class Take:
+    """So many workers, each with one call under way: Receive, and Ack of what came, unless the group is `HOLD`.
+
+    A worker goes on to the next partition where one has nothing. All end with the time, or when `expected` messages
+    have come.
+    """
+
+    topic: str
+    group: str
+    leaders: Mapping[int, str]
+    """Partition -> address of its leader."""
+    workers: int
+    batch: int
+    expected: int
+    seconds: float
+    _taken: Taken = field(default_factory=Taken)
+    _seen: set[int] = field(default_factory=set)
+
+    async def run(self, signals: Signals) -> Taken:
+        async with dialled(set(self.leaders.values())) as channels:
+            stubs = [
+                (partition, queue_pb2_grpc.QueueStub(channels[address]))
+                for partition, address in sorted(self.leaders.items())
+            ]
+            await signals.started()
+            self._taken.began = time.monotonic()
+            await asyncio.gather(*(self._work(stubs, position) for position in range(self.workers)))
+        self._taken.different = len(self._seen)
+        return self._taken
+
+    async def _work(self, stubs: list[tuple[int, queue_pb2_grpc.QueueAsyncStub]], position: int) -> None:
+        turn = position
+        while time.monotonic() - self._taken.began < self.seconds and len(self._seen) < self.expected:
+            partition, queue = stubs[turn % len(stubs)]
+            tokens = await self._receive(partition, queue, position)
+            if not tokens:
+                turn += 1
+            elif self.group != HOLD:
+                await self._ack(partition, queue, tokens)
+
+    async def _receive(self, partition: int, queue: queue_pb2_grpc.QueueAsyncStub, position: int) -> list[bytes]:
+        request = queue_pb2.ReceiveRequest(
+            topic=self.topic, group=self.group, partition=partition, max_messages=self.batch, max_bytes=BYTES_MAX,
+            worker=f"worker {position}", no_forward=True,
+        )  # fmt: skip
+        request.lease.FromMilliseconds(LEASE_MS)
+        request.max_wait.FromMilliseconds(WAIT_MS)
+        began = time.monotonic()
+        try:
+            answer = await queue.Receive(request, timeout=DEADLINE_SECONDS)
+        except grpc.aio.AioRpcError as error:
+            self._taken.failures[error.code().name] += 1
+            return []
+        now = time.monotonic()
+        if answer.messages:
+            self._taken.received.append(Sample(partition, now, now - began, len(answer.messages)))
+        self._seen.update(partition << PARTITION_SHIFT | message.offset for message in answer.messages)
+        return [message.token for message in answer.messages]
+
+    async def _ack(self, partition: int, queue: queue_pb2_grpc.QueueAsyncStub, tokens: list[bytes]) -> None:
+        request = queue_pb2.AckRequest(topic=self.topic, group=self.group, tokens=tokens)
+        began = time.monotonic()
+        try:
+            answer = await queue.Ack(request, timeout=DEADLINE_SECONDS)
+        except grpc.aio.AioRpcError as error:
+            self._taken.failures[error.code().name] += len(tokens)
+            self._taken.unknown += len(tokens)
+            return
+        now = time.monotonic()
+        self._taken.failures.update(failure.error.reason for failure in answer.failures)
+        self._taken.settled.append(Sample(partition, now, now - began, len(tokens) - len(answer.failures)))
+
+
+@dataclass(slots=True)
+class Committed:
+    """Latencies in seconds of the two calls, in turns."""
+
+    produced: list[float] = field(default_factory=list)
+    committed: list[float] = field(default_factory=list)
+
+
+@frozen
+class ProduceAndCommit:
+    """One record is produced, then one offset is committed, and so on: both meet the same machine."""
+
+    topic: str
+    group: str
+    leader: str
+    """Address of the leader of partition 0."""
+    coordinator: str
+    size: int
+    seconds: float
+
+    async def run(self, signals: Signals) -> Committed:
+        """Raises AioRpcError."""
+        outcome = Committed()
+        request = broker_pb2.ProduceRequest(
+            topic=self.topic, partition=0, records=[types_pb2.Record(value=bytes(self.size))], acks=types_pb2.ACKS_ALL,
+            no_forward=True,
+        )  # fmt: skip
+        async with dialled({self.leader, self.coordinator}) as channels:
+            broker = broker_pb2_grpc.BrokerStub(channels[self.leader])
+            groups = groups_pb2_grpc.GroupsStub(channels[self.coordinator])
+            await signals.started()
+            began = now = time.monotonic()
+            while now - began < self.seconds:
+                await broker.Produce(request, timeout=DEADLINE_SECONDS)
+                before, now = now, time.monotonic()
+                outcome.produced.append(now - before)
+                offset = groups_pb2.OffsetToCommit(topic=self.topic, partition=0, offset=len(outcome.produced))
+                commit = groups_pb2.CommitOffsetsRequest(group=self.group, offsets=[offset])  # of no member
+                await groups.CommitOffsets(commit, timeout=DEADLINE_SECONDS)
+                before, now = now, time.monotonic()
+                outcome.committed.append(now - before)
+        return outcome

@@ -1,0 +1,80 @@
+"""``raftmq bench restart``: how long a node with a long log takes to serve again."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from typing import Annotated
+
+import typer
+
+from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.cluster import BenchCluster
+from raftmq.cli.commands.bench.common import Benchmark, PartitionsOption, SizeOption
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.loads import Setting
+from raftmq.cli.commands.bench.result import MEGABYTE, Figure, Floor, Result
+from raftmq.cli.output import plural
+from raftmq.client import Acks
+from raftmq.common.ids import NodeId
+
+BATCH_BYTES = 100_000
+VOLUME_MEGABYTES = 1000
+
+
+def restart(
+    volume: Annotated[int, typer.Option(min=1, metavar="MB", help="How much is written first.")] = VOLUME_MEGABYTES,
+    size: SizeOption = 1000,
+    partitions: PartitionsOption = 3,
+) -> Benchmark:
+    """Write, kill with SIGKILL, start again: one node first, then all of them at once. Needs --cluster."""
+    return lambda cluster, floors: measure(cluster, floors, volume, size=size, partitions=partitions)
+
+
+async def measure(cluster: BenchCluster, _floors: Floors, volume: int, *, size: int, partitions: int) -> Result:
+    cluster.require_own()
+    records = max(volume * MEGABYTE // size, 1)
+    setting = Setting(partitions, 1, size, max(BATCH_BYTES // size, 1), 8, Acks.ALL, None, records)
+    topic = (await cluster.create_topic("restart", partitions)).name
+    empty, _ = await _restart_one(cluster, topic)
+    produced, _ = await produce.load(cluster, setting, topic)
+    answering, in_sync = await _restart_one(cluster, topic)
+    everything = await _restart_all(cluster, topic)
+    checks = await produce.checked(cluster, topic, produced)
+    floor = Floor("an empty node", empty)
+    return Result(
+        benchmark="restart",
+        setting=f"{volume:,} MB in records of {size:,} B, {plural(partitions, 'partition')}, after SIGKILL",
+        figures=(
+            Figure("one node answers", answering, "s", floor),
+            Figure("one node in sync everywhere", in_sync, "s", floor),
+            Figure("all three killed: all partitions led again", everything, "s", floor),
+        ),
+        checks=checks,
+    )
+
+
+async def _restart_one(cluster: BenchCluster, topic: str) -> tuple[float, float]:
+    """Seconds from the start of the node that leads most to its first answer, and until it is in sync everywhere."""
+    description = await cluster.wait_in_sync(topic)
+    led = Counter(p.leader for p in description.partitions if p.leader is not None)
+    node = NodeId(min(led, key=lambda node: (-led[node], node)))
+    await cluster.own.kill(node)
+    await cluster.wait_leaders(topic, without=node)
+    began = time.monotonic()
+    await cluster.own.start(node)
+    await cluster.own.wait_answering(node)
+    answered = time.monotonic()
+    await cluster.wait_in_sync(topic)
+    return answered - began, time.monotonic() - began
+
+
+async def _restart_all(cluster: BenchCluster, topic: str) -> float:
+    """Seconds from the start of all nodes until every partition has a leader that answers for its offsets."""
+    for node in cluster.own.nodes:
+        await cluster.own.kill(node)
+    began = time.monotonic()
+    await cluster.own.start_all()
+    await cluster.wait_in_sync(topic)
+    await cluster.high_watermarks(topic)
+    return time.monotonic() - began

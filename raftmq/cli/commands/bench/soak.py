@@ -1,0 +1,86 @@
+"""``raftmq bench soak``: full load for long: who is elected meanwhile, and what becomes of the nodes' memory."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated
+
+import typer
+
+from raftmq.cli.commands.bench import produce
+from raftmq.cli.commands.bench.cluster import BenchCluster
+from raftmq.cli.commands.bench.common import (
+    AcksOption,
+    BatchOption,
+    Benchmark,
+    InFlightOption,
+    PartitionsOption,
+    ProducersOption,
+    SizeOption,
+)
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.cli.commands.bench.loads import Setting
+from raftmq.cli.commands.bench.result import MEGABYTE, Check, Figure, Latency, Result
+from raftmq.cli.commands.bench.usage import Usage
+from raftmq.cli.commands.produce import AcksName
+from raftmq.client import Acks
+from raftmq.testing.history import statistics
+
+MINUTES = 10.0
+KEPT_MEGABYTES = 500
+"""Of each partition: ten minutes of all that a cluster takes would fill many a disk."""
+
+
+def soak(
+    minutes: Annotated[float, typer.Option("--minutes", min=0.01, help="How long.")] = MINUTES,
+    keep: Annotated[
+        int, typer.Option("--keep", min=0, metavar="MB", help="What the topic keeps of each partition; 0: everything.")
+    ] = KEPT_MEGABYTES,
+    size: SizeOption = 100,
+    acks: AcksOption = AcksName.ALL,
+    partitions: PartitionsOption = 3,
+    producers: ProducersOption = 1,
+    batch: BatchOption = 1000,
+    in_flight: InFlightOption = 8,
+) -> Benchmark:
+    """All that the cluster takes, for minutes: elections in all groups, memory of each node and its growth. Exit code 1
+    also if there was an election."""
+    setting = Setting(partitions, producers, size, batch, in_flight, Acks[acks.name], minutes * 60, None)
+    return lambda cluster, floors: measure(cluster, floors, setting, keep * MEGABYTE)
+
+
+async def measure(cluster: BenchCluster, floors: Floors, setting: Setting, keep: int = 0) -> Result:
+    """`keep`: bytes of each partition; 0: everything."""
+    topic = await cluster.create_topic("soak", setting.partitions, keep)
+    before = await cluster.terms()
+    produced, usage = await produce.load(cluster, setting, topic.name)
+    elections = statistics.risen(before, await cluster.terms())
+    checks = await produce.checked(cluster, topic.name, produced)
+    await cluster.drop_topic(topic.name)
+    nodes = [process for process in usage if process.name in cluster.processes]
+    kept = f"the newest {keep / MEGABYTE:,g} MB of a partition kept" if keep else "all of it kept"
+    return Result(
+        benchmark="soak",
+        setting=f"{setting}, {kept}",
+        figures=(
+            *produce.rates(produced, setting.size, floors),
+            Figure("elections in all groups", elections, ""),
+            *_memory(nodes),
+        ),
+        latencies=(Latency("acknowledgement", statistics.latencies(produced.samples)),),
+        usage=usage,
+        checks=(*checks, Check("no elections", elections == 0, f"{elections:,} terms passed")),
+        panels=produce.panels(produced),
+        payload_bytes=produced.acknowledged * setting.size,
+        notes=(f"growth, MB a minute: least squares, without the first {produce.warm_up(setting):g} s",),
+    )
+
+
+def _memory(nodes: Sequence[Usage]) -> tuple[Figure, ...]:
+    """Of the nodes that run on this machine; the table has each of them."""
+    if not nodes:
+        return ()
+    return (
+        Figure("memory of the largest node", max(node.memory_max for node in nodes) / MEGABYTE, "MB"),
+        Figure("growth of the node that grows fastest", max(node.memory_slope for node in nodes) / MEGABYTE, "MB/min"),
+    )

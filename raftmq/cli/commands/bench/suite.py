@@ -1,0 +1,149 @@
+"""``raftmq bench all``: the set whose figures stand in the documents."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from datetime import date
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.commands.bench import readme
+from raftmq.cli.commands.bench.calls import CallsBenchmark
+from raftmq.cli.commands.bench.common import (
+    DIRECTORY,
+    Benchmark,
+    DirectoryOption,
+    Setup,
+    TlsOption,
+    measure_floor,
+    perform,
+    where_the_load_is,
+)
+from raftmq.cli.commands.bench.consume import consume
+from raftmq.cli.commands.bench.end_to_end import end_to_end
+from raftmq.cli.commands.bench.failover import Victim, failover
+from raftmq.cli.commands.bench.idle import idle
+from raftmq.cli.commands.bench.latency import latency
+from raftmq.cli.commands.bench.plain import plain
+from raftmq.cli.commands.bench.produce import produce
+from raftmq.cli.commands.bench.queue import QueueBenchmark
+from raftmq.cli.commands.bench.restart import VOLUME_MEGABYTES, restart
+from raftmq.cli.commands.bench.result import Result
+from raftmq.cli.exits import CommandError, ExitCode, explain
+from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, run
+from raftmq.errors import RaftmqError
+from raftmq.version import __version__
+
+FLOOR_SECONDS = 3.0
+SUSTAINED = 3
+"""Benchmarks of what a cluster can sustain take so many times as long as the others: the disk has to keep up."""
+BACKLOG_PER_SECOND = 100_000
+"""Records to read, per second that the others get."""
+
+QUEUED_PER_SECOND = 50_000
+"""Messages to work on and to hold, per second that the others get."""
+
+
+def everything(
+    seconds: Annotated[
+        float,
+        typer.Option(min=0.1, help="Of each benchmark that goes by time; produce and end-to-end take thrice as long."),
+    ] = 20,
+    kills: Annotated[int, typer.Option(min=1, help="Of failover.")] = 30,
+    partitions: Annotated[int, typer.Option(min=1, help="Where many are meant.")] = 1000,
+    volume: Annotated[int, typer.Option(min=1, metavar="MB", help="Of restart.")] = VOLUME_MEGABYTES,
+    summary: Annotated[
+        Path | None,
+        typer.Option("--readme", metavar="FILE", help="Write a line for each into it, between its two markers."),
+    ] = None,
+    details: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Write the whole table into it, between its two markers.")
+    ] = None,
+    tls: TlsOption = False,
+    directory: DirectoryOption = DIRECTORY,
+    config: ConfigOption = DEFAULT_CONFIG,
+    as_json: JsonOption = False,
+) -> None:
+    """Run all benchmarks, each on a new cluster of its own. Documents are written only if all of them pass."""
+
+    async def command() -> None:
+        for document in filter(None, (summary, details)):
+            readme.insert(await asyncio.to_thread(document.read_text), "")  # better to know now than at the end
+        results, failed = await _run_all(
+            selection(seconds, kills, partitions, volume),
+            Setup(cluster=True, tls=tls, directory=directory, config=config, as_json=as_json),
+        )
+        if as_json:
+            results_json = [result.as_json() for _, result in results]
+            output.show_json({"machine": readme.describe_machine(), "version": __version__, "results": results_json})
+        if failed:
+            raise CommandError(f"failed: {', '.join(failed)}", code=ExitCode.FAILED)
+        measured = (readme.describe_machine(), where_the_load_is(own=True), date.today().isoformat())
+        if summary is not None:
+            await asyncio.to_thread(_write, summary, readme.summary(results, *measured))
+        if details is not None:
+            table = readme.document([result for _, result in results], *measured, __version__)
+            await asyncio.to_thread(_write, details, table)
+
+    run(command)
+
+
+def selection(seconds: float, kills: int, partitions: int, volume: int) -> Sequence[tuple[str, Benchmark]]:
+    """Name and benchmark, in the order in which they run."""
+    sustained = SUSTAINED * seconds
+    return (
+        ("a plain Python program", plain(seconds / 4)),
+        ("produce, records of 100 B", produce(sustained)),
+        ("produce, records of 1 KB", produce(sustained, size=1000, batch=500)),
+        (f"produce to {partitions:,} partitions", produce(sustained, partitions=partitions)),
+        ("produce while a consumer reads along", end_to_end(sustained)),
+        ("read a backlog", consume(max(int(BACKLOG_PER_SECOND * seconds), 1))),
+        ("one record at a time", latency(seconds / 2)),
+        ("64 callers, a record in each call", CallsBenchmark(seconds / 2)),
+        ("64 in flight on a stream, a record a message", CallsBenchmark(seconds / 2, stream=True)),
+        ("64 in flight on a stream, packed by the client", CallsBenchmark(seconds / 2, packed=True)),
+        ("queue: receive and acknowledge", QueueBenchmark(seconds / 2, max(int(QUEUED_PER_SECOND * seconds), 1))),
+        ("leader killed", failover(kills)),
+        ("follower killed", failover(kills, Victim.FOLLOWER)),
+        (f"{partitions:,} idle partitions", idle(partitions, seconds)),
+        (f"restart with {volume:,} MB of log", restart(volume)),
+    )
+
+
+async def _run_all(
+    benchmarks: Sequence[tuple[str, Benchmark]], setup: Setup
+) -> tuple[list[tuple[str, Result]], list[str]]:
+    """All results by name, that of the floor first, and the names of those that failed or have none."""
+    output.notice(f"{readme.describe_machine()}; {where_the_load_is(own=True)}")
+    floors = await measure_floor(setup.directory, FLOOR_SECONDS)
+    floor = floors.result(setup.directory)
+    results = [("bare gRPC for Python, without raftmq", floor)]
+    _show(floor, setup)
+    failed = []
+    for name, benchmark in benchmarks:
+        output.notice(f"running: {name}")
+        try:
+            result = await perform(setup, benchmark, floors)
+        except (RaftmqError, CommandError) as error:
+            output.complain(f"{name}: {explain(error).message}", explain(error).hint)
+            failed.append(name)
+            continue
+        results.append((name, result))
+        _show(result, setup)
+        if not result.passed:
+            failed.append(name)
+    return results, failed
+
+
+def _show(result: Result, setup: Setup) -> None:
+    if not setup.as_json:
+        output.show(result.render())
+
+
+def _write(document: Path, between: str) -> None:
+    document.write_text(readme.insert(document.read_text(), between))
+    output.notice(f"the figures are in {document}")

@@ -1,0 +1,165 @@
+"""``raftmq chaos``: the commands that list, run and check experiments."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import shutil
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import datetime
+from enum import IntEnum
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.table import Table
+
+from raftmq.cli import output
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.runtime import JsonOption, edge, run
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.config import load as load_config
+from raftmq.testing.chaos import engine, experiment, verdict
+from raftmq.testing.chaos.engine import Settings
+from raftmq.testing.chaos.experiment import Experiment, ExperimentError
+from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.report import page, summary
+from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE, Level, Verdict
+
+RUNS = Path("data/chaos")
+
+
+class ChaosExit(IntEnum):
+    """Exit codes of chaos runs, besides those of all commands."""
+
+    PASS = 0
+    FAIL = 1
+    INVALID = 5
+    UNAVAILABLE = 6
+
+
+EXITS_HELP = """\b
+Exit codes:
+  0  PASS: every property was examined and holds, every fault fired
+  1  FAIL: a property does not hold
+  2  wrong usage, or an experiment that cannot be read
+  5  INVALID: the run shows nothing (a fault did not fire, too few operations)
+  6  UNAVAILABLE: this machine cannot inject what the experiment asks for
+"""
+_EXIT = {level: ChaosExit[level.name] for level in Level}
+
+app = typer.Typer(help="Experiments on real processes that end in a verdict.", epilog=EXITS_HELP, no_args_is_help=True)
+
+
+@contextmanager
+def _refusing() -> Iterator[None]:
+    """Turn what is wrong about an experiment into wrong usage."""
+    try:
+        yield
+    except ExperimentError as error:
+        raise CommandError(str(error), code=ExitCode.USAGE) from error
+
+
+@app.command("list")
+@edge()
+@_refusing()
+def list_experiments(as_json: JsonOption = False) -> None:
+    """List the experiments, how long their load lasts, and what a PASS of each shows."""
+    found = [experiment.load(path) for _, path in sorted(experiment.available().items())]
+    if as_json:
+        output.show_json([listed.model_dump(mode="json") for listed in found])
+        return
+    table = Table("EXPERIMENT", "SECONDS", "SHOWS", box=None, pad_edge=False)
+    for listed in found:
+        table.add_row(listed.name, f"{listed.duration + listed.settle:.0f}", listed.shows)
+    output.show(table)
+
+
+@app.command("run", epilog=EXITS_HELP)
+def run_experiment(
+    name: Annotated[str, typer.Argument(metavar="NAME|FILE", help="An experiment's name, or its file.")],
+    seed: Annotated[int | None, typer.Option(help="Decides the random schedule; drawn and shown without it.")] = None,
+    duration: Annotated[float | None, typer.Option(min=1, metavar="SECONDS", help="Of the load with faults.")] = None,
+    directory: Annotated[
+        Path | None, typer.Option("--directory", metavar="DIR", help="The run's folder; it must not exist.")
+    ] = None,
+    config: Annotated[
+        Path | None,
+        typer.Option("--config", metavar="FILE", help="Nodes, timeouts, limits and defaults of this cluster.yml."),
+    ] = None,
+    tls: Annotated[bool, typer.Option("--tls", help="Of a closed cluster: with certificates and permissions.")] = False,
+    keep_data: Annotated[bool, typer.Option("--keep-data", help="Keep the nodes' data after a PASS, too.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Run an experiment on nodes of its own, and judge it."""
+
+    async def command() -> None:
+        plan = _plan(name, config, duration, tls=tls)
+        chosen = seed if seed is not None else random.randrange(1_000_000)
+        folder = directory or RUNS / f"{plan.name}-{datetime.now():%Y%m%d-%H%M%S}"
+        if folder.exists():
+            raise CommandError(f"{folder} exists already", hint="name another one", code=ExitCode.USAGE)
+        view = View(output.notices, f"{plan.name}: {plan.shows}")
+        settings = Settings(folder, chosen, sys.executable, LocalCluster)
+        try:
+            with view.shown():
+                found, events = await engine.run(plan, settings, view)
+        except asyncio.CancelledError:
+            output.notice(f"interrupted; all is healed and stopped, and what was written is in {folder}")
+            raise
+        page.write(folder / REPORT_FILE, plan, found, events, seed=chosen)
+        if found.level is Level.PASS and not keep_data:
+            _drop_data(folder, plan)
+        _show(found, folder, as_json=as_json)
+
+    run(command)
+
+
+@app.command("check", epilog=EXITS_HELP)
+@edge()
+def check_folder(
+    folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="What an earlier run left.")],
+    as_json: JsonOption = False,
+) -> None:
+    """Judge an earlier run again, with the checks of today, and draw its report anew."""
+    try:
+        plan = Experiment.model_validate_json((folder / verdict.EXPERIMENT_FILE).read_text())
+        seed = json.loads((folder / verdict.RUN_FILE).read_text())["seed"]
+        found, events = verdict.judge_folder(folder)
+    except (OSError, ValueError, KeyError) as error:
+        raise CommandError(f"{folder} is no run that can be judged: {error}", code=ExitCode.USAGE) from error
+    (folder / VERDICT_FILE).write_text(json.dumps(found.as_json(), indent=1) + "\n")
+    page.write(folder / REPORT_FILE, plan, found, events, seed=seed)
+    _show(found, folder, as_json=as_json)
+
+
+@_refusing()
+def _plan(name: str, config: Path | None, duration: float | None, *, tls: bool) -> Experiment:
+    """Return the experiment of a name or file with what the user wants otherwise."""
+    plan = experiment.load(experiment.find(name))
+    if config is not None:
+        plan = experiment.changed(plan, {"cluster": plan.cluster.like(load_config(config)).model_dump()})
+    if tls:
+        plan = experiment.changed(plan, {"cluster": plan.cluster.model_dump() | {"tls": True}})
+    if duration is not None:
+        faults = plan.model_dump(mode="json")["faults"]
+        for fault in faults:
+            if fault["repeat"] is not None:  # such a fault goes on to the end
+                fault["repeat"]["end"] = duration
+        plan = experiment.changed(plan, {"duration": duration, "faults": faults})
+    return plan
+
+
+def _drop_data(folder: Path, plan: Experiment) -> None:
+    """Delete the nodes' data, which is of no use after a PASS; the history and the logs stay."""
+    for node in range(1, plan.cluster.nodes + 1):
+        shutil.rmtree(folder / f"n{node}", ignore_errors=True)
+
+
+def _show(found: Verdict, folder: Path, *, as_json: bool) -> None:
+    output.show_result(found.as_json() | {"folder": str(folder)}, summary.render(found, folder), as_json=as_json)
+    if found.level is not Level.PASS:
+        raise typer.Exit(_EXIT[found.level])

@@ -1,0 +1,91 @@
+"""``raftmq cluster``: status and transfer-leader. The other commands for clusters are in ``operations``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import output, status
+from raftmq.cli.commands import operations
+from raftmq.cli.exits import ExitCode
+from raftmq.cli.runtime import JsonOption, Target, client_command
+from raftmq.client import Client
+from raftmq.client.types import ClusterNodeDescription
+from raftmq.errors import RaftmqError, Unavailable
+
+app = typer.Typer(help="The cluster: its state, who leads, and who holds what.", no_args_is_help=True)
+app.command("add-node")(operations.add_node)
+app.command("drain")(operations.drain)
+app.command("remove-node")(operations.remove_node)
+app.command("move-replica")(operations.move_replica)
+app.command("repair-node")(operations.repair_node)
+app.command("balance")(operations.balance)
+app.command("recover")(operations.recover)
+app.command("operations")(operations.operations)
+app.command("upgrade")(operations.upgrade)
+
+
+@app.command("status")
+@client_command
+async def show_status(target: Target, as_json: JsonOption = False) -> None:
+    """Show nodes, controller, leaders, in-sync sets and lag, as all nodes together see them. Exit code 1 unless
+    everything is healthy."""
+    snapshot = await _look(target)
+    if as_json:
+        output.show_json(status.as_json(snapshot))
+    else:
+        output.show(status.render(snapshot))
+    if status.health(snapshot).level is not status.Level.HEALTHY:
+        raise typer.Exit(ExitCode.FAILED)
+
+
+@app.command("transfer-leader")
+@client_command
+async def transfer_leader(
+    target: Target,
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="Without a topic: the controller.")] = "",
+    partition: Annotated[int, typer.Option("--partition", "-p", min=0)] = 0,
+    to: Annotated[int, typer.Option("--to", min=0, metavar="NODE", help="0: as the present leader likes.")] = 0,
+) -> None:
+    """Move the leadership of a partition, or of the controller, to another replica that is in sync.
+
+    For the time being: a partition goes back to the first of its replicas when that has been up for half a minute.
+    """
+    async with target.client() as client:
+        await client.cluster.transfer_leader(topic, partition, to)
+    what = f"partition {partition} of {topic}" if topic else "the controller"
+    output.say(f"{what} has handed its leadership over")
+
+
+async def _look(target: Target) -> status.Snapshot:
+    """Ask without having learnt from any node which topics there are: one that the controller's leader does not reach
+    cannot tell, and still knows the other nodes. If none answers at once, give them the usual time."""
+    client = target.client()
+    try:
+        return await take_snapshot(client, target.named)
+    except Unavailable:
+        async with target.look_up() as patient:
+            return await take_snapshot(patient, target.named)
+    finally:
+        await client.close()
+
+
+async def take_snapshot(client: Client, named: Iterable[int] = ()) -> status.Snapshot:
+    """Ask every node of the cluster for its state, and join the answers. `named`: nodes that must exist."""
+    survey = await client.cluster.survey(named)
+    cluster = survey.cluster
+
+    async def judge(node: ClusterNodeDescription) -> tuple[str, ...]:
+        try:
+            return status.unready(node, await client.cluster.server_info(node.info.node_id))
+        except RaftmqError:
+            return ()  # reported as a node that does not answer
+
+    unready = {node: answer.view.unready for node, answer in survey.views.items() if answer.view is not None}
+    old = [node for node in cluster.nodes if node.info.node_id in survey.views.keys() - unready.keys()]
+    judged = await asyncio.gather(*map(judge, old))
+    unready |= {node.info.node_id: why for node, why in zip(old, judged, strict=True)}
+    return status.Snapshot(cluster, survey.replicas, unready, survey)

@@ -1,0 +1,255 @@
+"""``raftmq consume`` prints the records of topics, a line for each record."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import json
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from shlex import quote
+from typing import Annotated, Literal
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.input.rows import separator_of
+from raftmq.cli.piping import write_taken
+from raftmq.cli.positions import Position, check_reached, explain_out_of_range, now_of, start_of
+from raftmq.cli.runtime import PartitionsOption, Target, Waits, client_command, while_read
+from raftmq.client import Client, ConsumedRecord, Consumer, GroupConsumer
+from raftmq.client._consume.commits import CommitMode
+from raftmq.client.groups import AssignorName, GroupOptions
+from raftmq.client.queue import QueueMessage
+from raftmq.errors import OffsetOutOfRange, RaftmqError
+
+IDLE_NOTICE_AFTER_S = 5
+TELL_WITHIN_MS = 5_000
+
+
+@dataclass(frozen=True)
+class Membership:
+    """The options of a member of a group."""
+
+    group: Annotated[
+        str,
+        typer.Option(
+            metavar="GROUP",
+            help="Share the topics with the other members of this group, and go on where it has come to; what is "
+            "printed is committed. --from (earliest or latest) counts where nothing is. Waits for more, as --follow.",
+        ),
+    ] = ""
+    instance: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            help="In a group: who comes next under this name gets the same partitions, which are kept for it for 30 s.",
+        ),
+    ] = ""
+    assignor: Annotated[
+        AssignorName | None,
+        typer.Option(
+            help="In a group: how partitions are dealt, to all members from now on. sticky: moves as few as it can; "
+            "rack_aware: to members whose --rack has a replica; uniform: by number alone. Unset: as the group has it."
+        ),
+    ] = None
+    commit: Annotated[
+        CommitMode,
+        typer.Option(
+            help="In a group, when records are committed. after: once they are printed; each is printed at least once, "
+            "and a crash may repeat some. before: first; each is printed at most once, and a crash may lose some. "
+            "manual: by 'raftmq group commit', once this has ended, which says how far it came; what is not committed "
+            "comes again. none: never, and every run begins at --from."
+        ),
+    ] = "after"
+
+    def check(self, names: Sequence[str], *, is_placed: bool) -> None:
+        """Raise typer.BadParameter for options that do not go with a group, or that need one."""
+        if self.group and is_placed:
+            raise typer.BadParameter("in a group, --from is earliest or latest, and there is no --partition")
+        if not self.group and (self.instance or self.assignor or self.commit != "after"):
+            raise typer.BadParameter("--instance, --assignor and --commit are for members of a --group")
+        if not self.group and len(names) > 1:
+            raise typer.BadParameter("several topics are for members of a --group")
+
+    def consumer(self, client: Client, names: list[str], begin: Position, rack: str) -> GroupConsumer:
+        start: Literal["earliest", "latest"] = "latest" if begin == "latest" else "earliest"
+        options = GroupOptions(start=start, rack=rack, instance_id=self.instance, commit=self.commit)
+        if self.assignor is not None:
+            options["assignor"] = self.assignor
+        return _with_idle_notice(client.consumer(names, group=self.group, **options))
+
+
+@client_command
+async def consume(
+    target: Target,
+    names: Annotated[
+        list[str],
+        typer.Argument(metavar="NAME", help="The topic's name; in a group also several.", show_default=False),
+    ],
+    start: Annotated[
+        str,
+        typer.Option(
+            "--from",
+            metavar="earliest|latest|OFFSET|TIME",
+            help="Where to begin, in every partition read. A time is when records were appended: 2026-01-31, "
+            "2026-01-31T08:00 (local unless it ends with Z or +01:00), or so long ago: 90s, 15m, 2h, 7d.",
+        ),
+    ] = "earliest",
+    maximum: Annotated[int | None, typer.Option("--max", min=1, metavar="N", help="End after so many records.")] = None,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Wait for more at the end.")] = False,
+    partition: PartitionsOption = None,
+    form: Annotated[
+        Literal["text", "json"],
+        typer.Option("--format", help="text: values, a line each. json: an object with everything a line."),
+    ] = "text",
+    key_separator: Annotated[
+        str, typer.Option(metavar="TEXT", help="In text, print the key and this before each value; '\\t' is a tab.")
+    ] = "",
+    rack: Annotated[
+        str, typer.Option(help="Read from replicas in this rack, where they are in sync; may be a moment behind.")
+    ] = "",
+    *,
+    member: Membership,
+) -> None:
+    """Print records: those that are there when it starts, or with --follow also all that come.
+
+    Order holds within each partition.
+    """
+    begin = start_of(start, datetime.now(UTC))
+    member.check(names, is_placed=bool(partition) or begin not in ("earliest", "latest"))
+    line = _json_line if form == "json" else _text_line(separator_of(key_separator))
+    printing = _Printing(line, maximum, write_taken if member.group else _write)
+    try:
+        async with target.client(Waits(", ".join(names), reads=True)) as client:
+            if member.group:
+                consumer: Consumer | GroupConsumer = member.consumer(client, names, begin, rack)
+            else:
+                until: Literal["high_watermark"] | None = None if follow else "high_watermark"
+                position = start_of(start, now_of(client))
+                consumer = client.consumer(names[0], partitions=partition, start=position, until=until, rack=rack)
+            async with _committed_notice(client, member), consumer, while_read():
+                await printing.run(consumer)
+            if not printing.printed:
+                await check_reached(client, names[0], begin, partition, "--from")
+    except OffsetOutOfRange as error:
+        raise explain_out_of_range(error, begin, names, member.group) from error
+    finally:
+        if member.commit == "manual" and printing.positions:
+            output.notice(f"not committed yet: raftmq group commit {quote(member.group)} {printing.positions}")
+    if not printing.printed and output.notices.is_terminal:
+        output.notice("no records there; --follow waits for some")
+
+
+def _with_idle_notice(consumer: GroupConsumer) -> GroupConsumer:
+    """Return the same consumer. If it has no partitions after 5 s, a message says that no records can come."""
+
+    def notify() -> None:
+        if not consumer.assignment:
+            output.notice(
+                f"this member has been assigned no partitions yet: 'raftmq group describe {quote(consumer.group)}' "
+                "shows who has them, 'raftmq cluster status' whether a quorum is there"
+            )
+
+    asyncio.get_running_loop().call_later(IDLE_NOTICE_AFTER_S, notify)
+    return consumer
+
+
+@asynccontextmanager
+async def _committed_notice(client: Client, member: Membership) -> AsyncIterator[None]:
+    """Print where the group goes on if the output's reader ends early: `head` may have taken more than it shows."""
+    try:
+        yield
+    except BrokenPipeError:
+        if member.group and member.commit in ("after", "before"):
+            with suppress(RaftmqError):
+                committed = await client.groups.committed(
+                    member.group, despite_transactions=True, timeout_ms=TELL_WITHIN_MS
+                )
+                entries = sorted(committed.items())
+                positions = " ".join(f"{topic}/{number}={entry.offset}" for (topic, number), entry in entries)
+                output.notice(
+                    f"nobody reads the output any more; group {member.group} goes on at {positions}. "
+                    "--max N prints so many records, and commits no others"
+                )
+        raise
+
+
+async def _write(lines: bytes) -> None:
+    sys.stdout.buffer.write(lines)
+    sys.stdout.buffer.flush()
+
+
+@dataclass
+class _Printing:
+    """Prints records, at most `maximum`."""
+
+    line: Callable[[ConsumedRecord], bytes]
+    maximum: int | None
+    write: Callable[[bytes], Awaitable[None]]
+    printed: int = 0
+    next: dict[tuple[str, int], int] = field(default_factory=dict)
+    """The next offset, by topic and partition."""
+
+    async def run(self, consumer: Consumer | GroupConsumer) -> None:
+        if isinstance(consumer, GroupConsumer) and self.maximum is not None:
+            # A member of a group commits whole batches, even if only their first records are printed.
+            await self._print((record,) async for record in consumer)
+        else:
+            await self._print(batch.records async for batch in consumer.batches())
+
+    async def _print(self, portions: AsyncIterator[Sequence[ConsumedRecord]]) -> None:
+        """Each portion is from one partition."""
+        async for found in portions:
+            records = found if self.maximum is None else found[: self.maximum - self.printed]
+            await self.write(b"".join(self.line(record) for record in records))
+            self.printed += len(records)
+            self.next[records[-1].topic, records[-1].partition] = records[-1].offset + 1
+            if self.printed == self.maximum:
+                return
+
+    @property
+    def positions(self) -> str:
+        """The next offsets, as 'raftmq group commit' takes them; empty: nothing was printed."""
+        return " ".join(f"{topic}/{partition}={offset}" for (topic, partition), offset in sorted(self.next.items()))
+
+
+def _text_line(separator: bytes) -> Callable[[ConsumedRecord], bytes]:
+    def line(record: ConsumedRecord) -> bytes:
+        key = record.key + separator if separator and record.key is not None else b""
+        return key + (record.value or b"") + b"\n"
+
+    return line
+
+
+def _json_line(record: ConsumedRecord) -> bytes:
+    return json_line(
+        record, timestamp_ms=record.timestamp_ms, append_time_ms=record.append_time_ms, leader_epoch=record.leader_epoch
+    )
+
+
+def json_line(record: ConsumedRecord | QueueMessage, **more: object) -> bytes:
+    """Write a record as a line of JSON: first the fields that every record has, then those of `more`."""
+    document = {
+        "topic": record.topic,
+        "partition": record.partition,
+        "offset": record.offset,
+        **bytes_field("key", record.key),
+        **bytes_field("value", record.value),
+        "headers": [{"name": name, **bytes_field("value", value)} for name, value in record.headers],
+        **more,
+    }
+    return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode() + b"\n"
+
+
+def bytes_field(name: str, value: bytes | None) -> dict[str, str | None]:
+    """Return UTF-8 as text under ``NAME``, and other bytes in base64 under ``NAME_base64``: no byte is lost."""
+    if value is None:
+        return {name: None}
+    try:
+        return {name: value.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": base64.b64encode(value).decode()}

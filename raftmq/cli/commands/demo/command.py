@@ -1,0 +1,198 @@
+"""``raftmq demo``: three nodes, real data, one SIGKILL, a verdict; or a flash sale."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Callable
+from enum import Enum
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import listeners, output
+from raftmq.cli.commands.demo import dataset
+from raftmq.cli.commands.demo.dataset import Dataset, DatasetError
+from raftmq.cli.commands.demo.flash_sale import FlashSale, Sale
+from raftmq.cli.commands.demo.flights import Demo, Report
+from raftmq.cli.commands.demo.view import View
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.input.options import DelimiterOption, EncodingOption, delimiter_of, reading_of
+from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, run
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.config import Address, ClusterConfig, load
+from raftmq.config.certificates import closed
+from raftmq.testing.history.launcher import HOST, entry, free_ports, with_nodes
+
+ROWS_MIN = 4
+"""Fewer have no half and no three quarters."""
+
+
+class Scenario(Enum):
+    """What is shown."""
+
+    FLIGHTS = "flights"
+    FLASH_SALE = "flash-sale"
+
+
+def demo(
+    scenario: Annotated[
+        Scenario, typer.Argument(help="flights: no record is lost. flash-sale: ten times too much is offered.")
+    ] = Scenario.FLIGHTS,
+    source: Annotated[
+        Path | None, typer.Option("--input", metavar="FILE", help="A CSV or JSON-lines file instead of the flights.")
+    ] = None,
+    key: Annotated[
+        str | None, typer.Option("--key", metavar="COLUMN", help="The input's column that orders records.")
+    ] = None,
+    encoding: EncodingOption = None,
+    delimiter: DelimiterOption = None,
+    records: Annotated[int | None, typer.Option(min=ROWS_MIN, metavar="N", help="Only the first N rows.")] = None,
+    seconds: Annotated[int, typer.Option(min=2, max=600, help="How long the flash sale takes.")] = 10,
+    tls: Annotated[bool, typer.Option("--tls", help="A closed cluster: with certificates and permissions.")] = False,
+    keep: Annotated[bool, typer.Option("--keep", help="Leave the cluster running, and its data.")] = False,
+    directory: Annotated[Path, typer.Option(metavar="DIR", help="Where the demo's nodes keep their data.")] = Path(
+        "data/demo"
+    ),
+    config: ConfigOption = DEFAULT_CONFIG,
+    as_json: JsonOption = False,
+) -> None:
+    """Show that no acknowledged record is lost: produce real data, kill a node half way, read everything back, check.
+
+    It has nodes of its own, and does not touch those of 'raftmq up'. Exit code 1 if a check fails.
+    """
+    if key is not None and source is None:
+        raise typer.BadParameter("it names a column of --input FILE", param_hint="--key")
+    given = None
+    if source is not None:
+        given = partial(dataset.from_file, source, key, reading_of(encoding).encoding, delimiter_of(delimiter))
+
+    async def command() -> None:
+        view = View(output.notices)
+        found = None if scenario is Scenario.FLASH_SALE else await _data(given, records, directory, view)
+        cluster = await _start(config, directory, view, tls=tls)
+        passed = False
+        try:
+            report: Sale | Report
+            if found is None:
+                report = await FlashSale(cluster, seconds, view).run()
+            else:
+                report = await Demo(cluster, *found, view).run()
+            passed = report.passed
+            if as_json:
+                output.show_json(report.as_json())
+            else:
+                output.show(report.render())
+        finally:
+            await _end(cluster, directory, view, keep=keep, passed=passed)
+        if not passed:
+            raise typer.Exit(ExitCode.FAILED)
+
+    run(command)
+
+
+async def _data(
+    given: Callable[[], Dataset] | None, records: int | None, directory: Path, view: View
+) -> tuple[Dataset, int]:
+    """The data and how many rows of it, read through once, so that its faults show before anything starts."""
+    try:
+        if given is not None:
+            data = given()
+        else:
+            with view.phase("fetch the flights out of New York in 2013"):
+                data = await dataset.flights(directory.parent / "cache" / "nycflights13")
+        with view.phase("read the data through"):
+            rows = await asyncio.to_thread(data.count, records)
+    except DatasetError as error:
+        raise CommandError(str(error), code=ExitCode.USAGE) from error
+    if rows < ROWS_MIN:
+        raise CommandError(f"{data.path} has {rows} rows; at least {ROWS_MIN} are needed", code=ExitCode.USAGE)
+    for said in data.notes:
+        view.event(f"{data.name}: {said}")
+    view.event(f"{data.name}: {rows:,} rows")
+    return data, rows
+
+
+async def _start(config: Path, directory: Path, view: View, *, tls: bool) -> LocalCluster:
+    prepared = prepare(config, directory)
+    cluster = LocalCluster(closed(prepared, directory) if tls else prepared)
+    with view.phase("start the nodes"):
+        await cluster.start_all()
+        try:
+            await cluster.wait_ready()
+        except BaseException:
+            await cluster.stop_all()
+            raise
+    pids = ", ".join(f"node {node} (pid {cluster.pid(node)})" for node in cluster.nodes)
+    view.event(f"up: {pids}")
+    return cluster
+
+
+async def _end(cluster: LocalCluster, directory: Path, view: View, *, keep: bool, passed: bool) -> None:
+    if keep:
+        view.event(f"the cluster stays: raftmq cluster status --config {cluster.config_file}")
+        view.event(f"stop it with: raftmq down --config {cluster.config_file}")
+        return
+    with view.phase("stop the nodes"):
+        await cluster.stop_all()
+    if passed:
+        await asyncio.to_thread(shutil.rmtree, directory)
+    else:
+        view.event(f"data and logs are left for a look: {directory}")
+
+
+# -- directory and ports -----------------------------------------------------------------------------------------------
+
+
+NODES_MIN = 3
+CONFIG_NAME = "cluster.yml"
+
+
+def prepare(config: Path, directory: Path) -> ClusterConfig:
+    """The configuration of a new run: see `clear` and `topology`. Raises CommandError and ConfigError.
+
+    Without a cluster.yml here there are three nodes all the same; a file that was named must exist.
+    """
+    pattern = load(config) if config != DEFAULT_CONFIG or config.exists() else None
+    clear(directory)
+    return topology(pattern, directory)
+
+
+def clear(directory: Path) -> None:
+    """Empty a directory for a new run. Raises CommandError if it is in use, or not a demo's."""
+    config = directory / CONFIG_NAME
+    if directory.exists() and not config.exists() and any(directory.iterdir()):
+        raise CommandError(
+            f"{directory} is not empty and not of an earlier demo; it is left alone",
+            hint="name another one with --directory",
+            code=ExitCode.USAGE,
+        )
+    if config.exists():
+        if running := LocalCluster(load(config), config_file=config).running:
+            raise CommandError(
+                f"a cluster of an earlier demo still runs in {directory} (nodes {', '.join(map(str, running))})",
+                hint=f"stop it: raftmq down --config {config}",
+                code=ExitCode.USAGE,
+            )
+        shutil.rmtree(directory)
+    directory.mkdir(parents=True, exist_ok=True)
+
+
+def topology(pattern: ClusterConfig | None, directory: Path) -> ClusterConfig:
+    """The nodes of `pattern`, if there are enough, on loopback and in `directory`, with free ports.
+
+    Its ports are kept if all of them are free; if one is taken, all are chosen anew.
+    """
+    if pattern is not None and len(pattern.nodes) >= NODES_MIN:
+        wanted = [(node.id, node.rack, (node.client_port, node.peer_port, node.http_port)) for node in pattern.nodes]
+    else:
+        pattern = None
+        wanted = [(i, f"rack-{i}", (9400 + i, 9500 + i, 9600 + i)) for i in range(1, NODES_MIN + 1)]
+    if any(listeners.obstacle(Address(HOST, port)) for _, _, ports in wanted for port in ports):
+        free = free_ports(3 * len(wanted))
+        wanted = [(i, rack, (free.pop(), free.pop(), free.pop())) for i, rack, _ in wanted]
+    nodes = tuple(entry(i, directory, ports, rack=rack) for i, rack, ports in wanted)
+    # What a topic gets by default is the demo's own: it asks for what it needs.
+    return with_nodes("demo", nodes, pattern)

@@ -1,0 +1,194 @@
+"""``raftmq exchange``: the commands for exchanges: declare, delete, bind, unbind, list, trace."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass
+from typing import Annotated, Any
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.amqp_queues import compared_value
+from raftmq.cli.exits import CommandError, explain
+from raftmq.cli.input.options import HeaderOption, parse_headers
+from raftmq.cli.runtime import JsonOption, Target, client_command
+from raftmq.client.exchanges import (
+    BindingDescription,
+    ExchangeDescription,
+    ExchangeKindName,
+    HeaderMatchName,
+    RouteDescription,
+)
+from raftmq.errors import AlreadyExists
+
+app = typer.Typer(help="Exchanges: declare, delete, bind, unbind, list, trace.", no_args_is_help=True)
+
+ExchangeArgument = Annotated[str, typer.Argument(metavar="EXCHANGE", help="The exchange's name.", show_default=False)]
+RoutingKeyOption = Annotated[str, typer.Option("--routing-key", "-k", metavar="KEY", help="Words between dots.")]
+LabelOption = Annotated[str, typer.Option(metavar="TEXT", help="Any text, which is kept and told again.")]
+
+
+@dataclass(frozen=True)
+class Binding:
+    """The options that name a binding."""
+
+    topic: Annotated[str, typer.Option("--topic", "-t", metavar="TOPIC", help="The topic that it leads to.")] = ""
+    to_exchange: Annotated[
+        str,
+        typer.Option("--to-exchange", metavar="EXCHANGE", help="The exchange that it leads to, instead of a topic."),
+    ] = ""
+    routing_key: Annotated[
+        str,
+        typer.Option(
+            "--routing-key",
+            "-k",
+            metavar="KEY",
+            help="Of topic exchanges a pattern: * is one word, # any number of them.",
+        ),
+    ] = ""
+    header: HeaderOption = None
+    match: Annotated[HeaderMatchName, typer.Option(help="How many of the headers a record must have.")] = "all"
+    label: LabelOption = ""
+
+
+@app.command()
+@client_command
+async def declare(
+    target: Target,
+    name: ExchangeArgument,
+    kind: Annotated[
+        ExchangeKindName,
+        typer.Option(help="What it looks at: equal keys, nothing, patterns of keys, or headers.", show_default=False),
+    ],
+    alternate: Annotated[str, typer.Option(metavar="EXCHANGE", help="Gets what no binding fits.")] = "",
+    label: LabelOption = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Declare an exchange; done already where there is an equal one."""
+    async with target.client() as client:
+        try:
+            declared = await client.exchanges.declare(name, kind, alternate=alternate, label=label)
+        except AlreadyExists as error:
+            explained = explain(error)
+            hint = f"'raftmq exchange list' shows it; 'raftmq exchange delete {name}' makes way for another"
+            raise CommandError(explained.message, hint=hint, code=explained.code) from error
+    _show_change("declared", declared, as_json)
+
+
+@app.command()
+@client_command
+async def delete(
+    target: Target,
+    name: ExchangeArgument,
+    force: Annotated[bool, typer.Option("--force", help="Also end bindings of others that lead to it.")] = False,
+) -> None:
+    """Delete an exchange and its bindings. Topics and their records stay."""
+    async with target.client() as client:
+        await client.exchanges.delete(name, force=force)
+    output.say(f"deleted exchange {name}")
+
+
+@app.command()
+@client_command
+async def bind(target: Target, name: ExchangeArgument, binding: Binding, as_json: JsonOption = False) -> None:
+    """Let an exchange lead to a topic, or to another exchange. An empty header stands for any value."""
+    await _change(target, name, binding, as_json, ends=False)
+
+
+@app.command()
+@client_command
+async def unbind(target: Target, name: ExchangeArgument, binding: Binding, as_json: JsonOption = False) -> None:
+    """End a binding: named as it was bound; its label may be left out."""
+    await _change(target, name, binding, as_json, ends=True)
+
+
+async def _change(target: Target, name: str, binding: Binding, as_json: bool, *, ends: bool) -> None:
+    headers = parse_headers(binding.header)
+    async with target.client() as client:
+        change = client.exchanges.unbind if ends else client.exchanges.bind
+        exchange = await change(
+            name,
+            topic=binding.topic,
+            to_exchange=binding.to_exchange,
+            routing_key=binding.routing_key,
+            headers=headers,
+            match=binding.match,
+            label=binding.label,
+        )
+    _show_change("unbound" if ends else "bound", exchange, as_json)
+
+
+@app.command("list")
+@client_command
+async def list_exchanges(target: Target, as_json: JsonOption = False) -> None:
+    """List all exchanges and their bindings."""
+    async with target.look_up() as client:
+        exchanges = await client.exchanges.list()
+    if as_json:
+        output.show_json([_plain(asdict(exchange)) for exchange in exchanges])
+        return
+    if not exchanges:
+        output.notice("no exchanges yet; 'raftmq exchange declare NAME --kind KIND' makes one")
+        return
+    rows = [
+        (exchange.name, exchange.kind, exchange.alternate, *row)
+        for exchange in exchanges
+        for row in ([_row(binding) for binding in exchange.bindings] or [("", "")])
+    ]
+    output.show(output.table("", ("exchange", "kind", "alternate", "fits", "leads to"), rows))
+
+
+@app.command()
+@client_command
+async def trace(
+    target: Target,
+    name: ExchangeArgument,
+    routing_key: RoutingKeyOption = "",
+    header: HeaderOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """Where would this go, and why? Nothing is sent."""
+    headers = parse_headers(header)
+    async with target.look_up() as client:
+        route = await client.exchanges.trace(name, routing_key=routing_key, headers=headers)
+    if as_json:
+        output.show_json(_plain(asdict(route)))
+    else:
+        output.console.print(_story(route), markup=False, soft_wrap=True)
+
+
+def _show_change(done: str, exchange: ExchangeDescription, as_json: bool) -> None:
+    alternate = f", alternate {exchange.alternate}" if exchange.alternate else ""
+    count = len(exchange.bindings)
+    said = f"{done}: exchange {exchange.name}, {exchange.kind}{alternate}, {count} binding{'' if count == 1 else 's'}"
+    output.show_result(_plain(asdict(exchange)), said, as_json=as_json)
+
+
+def _row(binding: BindingDescription) -> tuple[str, str]:
+    """Return what a binding matches, and where it leads."""
+    headers = ", ".join(f"{name}={compared_value(value)}" for name, value in binding.headers)
+    fits = f"{binding.match} of {headers}" if headers else binding.routing_key
+    return fits, f"topic {binding.topic}" if binding.topic else f"exchange {binding.exchange}"
+
+
+def _story(route: RouteDescription) -> str:
+    lines = []
+    for step in route.steps:
+        lines.append(f"exchange {step.exchange}")
+        for fits, leads_to in map(_row, step.bindings):
+            lines.append(f"  {fits or '(everything)'} -> {leads_to}")
+        if step.alternate:
+            lines.append(f"  nothing fits -> alternate exchange {step.alternate}")
+        elif not step.bindings:
+            lines.append("  nothing fits")
+    lines.append(f"reaches: {', '.join(route.topics)}" if route.topics else "unroutable: it reaches no topic")
+    return "\n".join(lines)
+
+
+def _plain(value: Any) -> Any:
+    """Prepare a value for JSON: bytes become text, which most of them are."""
+    if isinstance(value, bytes):
+        return value.decode(errors="replace")
+    if isinstance(value, dict):
+        return {name: _plain(item) for name, item in value.items()}
+    return [_plain(item) for item in value] if isinstance(value, list | tuple) else value

@@ -1,0 +1,219 @@
+"""``raftmq group``: the commands for consumer groups: list, describe, commit, reset, delete."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Annotated
+
+import typer
+from rich.console import RenderableType
+
+from raftmq.cli import output
+from raftmq.cli.commands.apply import offer
+from raftmq.cli.positions import check_reached, now_of, start_of
+from raftmq.cli.runtime import JsonOption, PartitionsOption, Target, Work, YesOption, client_command, confirm
+from raftmq.cli.times import moment
+from raftmq.client.groups import GroupDescription, GroupSummary
+from raftmq.errors import InvalidArgument
+
+app = typer.Typer(help="Consumer groups: list, describe, commit, reset, delete.", no_args_is_help=True)
+
+METADATA_SHOWN = 40
+"""Characters of a commit's metadata that the table shows; --json prints all of them."""
+_POSITION = re.compile(r"(.+)/(\d+)=(\d+)")
+
+GroupArgument = Annotated[str, typer.Argument(metavar="GROUP", help="The group's name.", show_default=False)]
+
+
+@app.command("list")
+@client_command
+async def list_groups(target: Target, as_json: JsonOption = False) -> None:
+    """Groups that have members or committed offsets."""
+    async with target.look_up() as client:
+        groups = await client.groups.list()
+
+    def row(found: GroupSummary) -> tuple[object, ...]:
+        return found.group, found.members, ", ".join(found.topics)
+
+    output.show_list(groups, ("group", "#members", "topics"), row, as_json=as_json, nothing="no groups")
+
+
+@app.command()
+@client_command
+async def describe(target: Target, group: GroupArgument, as_json: JsonOption = False) -> None:
+    """Members, what each of them reads, what is committed since when, and how far behind that is, in records and in
+    time."""
+    async with target.look_up() as client:
+        described = await client.groups.describe(group)
+    output.show_result(asdict(described), _tables(described), as_json=as_json)
+
+
+def _tables(described: GroupDescription) -> RenderableType:
+    members = [
+        (
+            entry.member_id,
+            entry.instance_id or "-",
+            entry.client_id,
+            entry.rack or "-",
+            len(entry.assigned),
+            len(entry.revoking),
+            f"{entry.last_heard_ms / 1000:.1f} s",
+        )
+        for entry in described.members
+    ]
+    partitions = [
+        (
+            f"{entry.topic}/{entry.partition}",
+            _or_dash(entry.committed),
+            _or_dash(entry.high_watermark),
+            _or_dash(entry.lag),
+            "?" if entry.lag_ms is None else f"{entry.lag_ms / 1000:.1f} s",
+            entry.member_id or "-",
+            "-" if entry.committed_at_ms is None else moment(entry.committed_at_ms),
+            entry.metadata if len(entry.metadata) <= METADATA_SHOWN else f"{entry.metadata[:METADATA_SHOWN]}...",
+        )
+        for entry in described.partitions
+    ]
+    coordinator = "?" if described.coordinator is None else described.coordinator
+    behind = f"{sum(entry.lag or 0 for entry in described.partitions):,} records behind"
+    if unknown := sum(entry.lag is None for entry in described.partitions):
+        behind += f", not counting {unknown} partition{'' if unknown == 1 else 's'} whose leader does not answer"
+    of_members = ("member", "instance", "client", "rack", "#partitions", "#giving up", "#heard")
+    columns = ("partition", "#committed", "#end", "#lag", "#lag time", "member", "committed at", "metadata")
+    return output.stack(
+        f"{behind}; epoch {described.epoch}, assignor {described.assignor}, coordinated by node {coordinator}",
+        output.table("", of_members, members) if members else "no members",
+        output.table("", columns, partitions),
+    )
+
+
+def _or_dash(value: int | None) -> str:
+    return "-" if value is None else str(value)
+
+
+@app.command()
+@client_command
+async def commit(
+    target: Target,
+    group: GroupArgument,
+    positions: Annotated[
+        list[str],
+        typer.Argument(
+            metavar="TOPIC/PARTITION=OFFSET...", help="The next offset that the group is to read.", show_default=False
+        ),
+    ],
+    metadata: Annotated[str, typer.Option(metavar="TEXT", help="Kept beside them: at most 4,096 bytes.")] = "",
+) -> None:
+    """Commit how far a program has come that reads without being a member, or that has ended.
+
+    Only forwards; 'reset' goes back. Members that read meanwhile go on where they are.
+    """
+    offsets = dict(_position(text) for text in positions)
+    async with target.client() as client:
+        for (topic, partition), offset in offsets.items():
+            (bounds,) = await client.list_offsets(topic, [partition])
+            if offset > bounds.high_watermark:
+                raise InvalidArgument(f"{topic}/{partition} ends at {bounds.high_watermark}, before {offset}")
+        await client.groups.commit_offsets(group, offsets, metadata=metadata, beside_members=True)
+    output.notice(f"group {group} goes on at {', '.join(positions)}")
+
+
+def _position(text: str) -> tuple[tuple[str, int], int]:
+    found = _POSITION.fullmatch(text)
+    if found is None:
+        raise typer.BadParameter(f"'{text}' is not like orders/0=120", param_hint="TOPIC/PARTITION=OFFSET")
+    return (found[1], int(found[2])), int(found[3])
+
+
+@app.command()
+@client_command
+async def reset(
+    target: Target,
+    group: GroupArgument,
+    topic: Annotated[str, typer.Option("--topic", "-t", metavar="TOPIC", help="Its offsets are set.")],
+    to: Annotated[
+        str,
+        typer.Option(
+            metavar="earliest|latest|OFFSET|TIME",
+            help="Where to. A time is when records were appended: 2026-01-31, 2026-01-31T08:00, or so long ago: 15m.",
+        ),
+    ] = "",
+    shift: Annotated[int | None, typer.Option(help="So many records on; back if negative.")] = None,
+    partition: PartitionsOption = None,
+    metadata: Annotated[
+        str,
+        typer.Option(
+            metavar="TEXT",
+            help="Kept beside the offsets, instead of what the group's program has there: who reset them and why, say.",
+        ),
+    ] = "",
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what it would be.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Set the committed offsets of a group without members, within the bounds of each partition."""
+    if bool(to) == (shift is not None):
+        raise typer.BadParameter("give either --to or --shift", param_hint="--to")
+    if to:
+        start_of(to, datetime.now(UTC), "--to")  # a wrong position is an error before any request to the cluster
+    async with target.client() as client:
+        position = start_of(to, now_of(client)) if to else None
+        await check_reached(client, topic, position, partition, "--to")
+        offsets = await client.groups.reset(
+            group, topic, position, shift=shift, partitions=partition or (), metadata=metadata, dry_run=dry_run
+        )
+        if dry_run:
+            chosen = {"topic": topic, "partitions": partition}
+            await offer(
+                client, reset_offsets={"group": group, "topic": chosen, "metadata": metadata, **_to(position, shift)}
+            )
+    rows = [(f"{topic}/{change.partition}", _or_dash(change.before), change.after) for change in offsets]
+    table = output.table("", ("partition", "#before", "#after"), rows)
+    output.show_result([asdict(change) for change in offsets], table, as_json=as_json)
+    if dry_run and not as_json:
+        output.notice("nothing was changed")
+
+
+def _to(position: object, shift: int | None) -> dict[str, object]:
+    """As the API names where offsets are set to."""
+    if isinstance(position, str):
+        return {position: True}
+    return (
+        {"shift": shift} if position is None else {"offset" if isinstance(position, int) else "appended_at": position}
+    )
+
+
+@app.command()
+@client_command
+def delete(
+    target: Target,
+    group: GroupArgument,
+    topic: Annotated[
+        str, typer.Option("--topic", "-t", metavar="TOPIC", help="Forget only what is committed for this topic.")
+    ] = "",
+    partition: Annotated[
+        list[int] | None, typer.Option("--partition", "-p", min=0, help="Of --topic only this one; may be repeated.")
+    ] = None,
+    yes: YesOption = False,
+) -> Work:
+    """Forget a group without members, and its committed offsets; or with --topic only those.
+
+    Asks first, unless --yes.
+    """
+    if partition and not topic:
+        raise typer.BadParameter("needs --topic", param_hint="--partition")
+    if not yes:
+        where = f" in topic '{topic}'" if topic else ""
+        confirm(f"Forget how far group '{group}' has read{where}?")
+
+    async def work() -> None:
+        async with target.client() as client:
+            if topic:
+                await client.groups.delete_offsets(group, topic, partition or ())
+                output.notice(f"offsets of group {group} in topic {topic} are forgotten")
+            else:
+                await client.groups.delete(group)
+                output.notice(f"group {group} is forgotten")
+
+    return work()

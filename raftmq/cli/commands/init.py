@@ -1,0 +1,151 @@
+"""``raftmq init`` writes the cluster.yml of a new cluster."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import listeners, output
+from raftmq.cli.commands import certs
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.runtime import DEFAULT_CONFIG, edge
+from raftmq.config import ClusterConfig, ConfigError, parse
+from raftmq.config.certificates import Folder, make
+from raftmq.config.template import FIRST_PORT, KAFKA_PORTS_FROM, Layout, render
+
+CLUSTER = "local"
+CLUSTER_OF_HOSTS = "raftmq"
+LOOPBACK = "127.0.0.1"
+NODES = 3
+NODES_MAX = 100
+PORT_MAX = 65535 - KAFKA_PORTS_FROM
+DATA = "data"
+DATA_OF_HOSTS = "/var/lib/raftmq"
+
+
+def init(
+    directory: Annotated[Path, typer.Argument(metavar="DIRECTORY", help="Where to write cluster.yml.")] = Path(),
+    nodes: Annotated[
+        int | None, typer.Option(min=1, max=NODES_MAX, metavar="N", help="Nodes on this machine; 3 without it.")
+    ] = None,
+    hosts: Annotated[
+        str | None, typer.Option(metavar="HOST[,...]", help="A node on each of these machines, by names or addresses.")
+    ] = None,
+    first_port: Annotated[
+        int,
+        typer.Option(
+            min=1, max=PORT_MAX, metavar="PORT", help="Of the first node, for clients; other ports follow from it."
+        ),
+    ] = FIRST_PORT,
+    data: Annotated[
+        str | None,
+        typer.Option(metavar="DIR", help=f"Where nodes keep their data; {DATA}, or {DATA_OF_HOSTS} with --hosts."),
+    ] = None,
+    cluster: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME", help=f"The cluster's name, chosen once; {CLUSTER}, or {CLUSTER_OF_HOSTS} with --hosts."
+        ),
+    ] = None,
+    tls: Annotated[
+        bool,
+        typer.Option("--tls", help="A closed cluster: encrypted connections, and users who may do what rules allow."),
+    ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Replace a cluster.yml that is there.")] = False,
+) -> None:
+    """Write a cluster.yml with a comment for every key: three nodes on this machine, unless told otherwise.
+
+    \b
+    raftmq init && raftmq up
+    raftmq init --hosts 10.0.1.11,10.0.2.12,10.0.3.13 --cluster production --tls
+    """
+    if hosts is not None and nodes is not None:
+        raise typer.BadParameter("there is a node for each of --hosts", param_hint="--nodes")
+    if hosts is None:
+        layout = Layout(cluster or CLUSTER, [LOOPBACK] * (nodes or NODES), first_port, data or DATA, tls)
+    else:
+        named = [host.strip() for host in hosts.split(",")]
+        layout = Layout(cluster or CLUSTER_OF_HOSTS, named, first_port, data or DATA_OF_HOSTS, tls)
+    file = directory / DEFAULT_CONFIG
+    with edge():
+        made = write(file, layout, replace=force)
+        if tls:
+            with certs.signing():
+                make(Folder.of(file))
+        _say_what_is_next(file, layout, made)
+
+
+def write(file: Path, layout: Layout, *, replace: bool = False) -> ClusterConfig:
+    """Raises CommandError if nodes could not use the file, or if it exists and `replace` is not set."""
+    text = render(layout)
+    try:
+        made = parse(text, source=str(file), base=file.resolve().parent)
+    except ConfigError as error:
+        raise CommandError(
+            "\n  ".join(["such a file could not be used:", *error.problems]), code=ExitCode.USAGE
+        ) from error
+    file.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        with file.open("w" if replace else "x", encoding="utf-8") as opened:
+            opened.write(text)
+    except FileExistsError:
+        raise CommandError(
+            f"{file} exists already, and is left as it is", hint="--force replaces it", code=ExitCode.USAGE
+        ) from None
+    return made
+
+
+def offer(file: Path) -> None:
+    """Write a cluster.yml of nodes on this machine, if the user at the terminal agrees. Else raises CommandError: a
+    script in the wrong directory must not start an empty cluster there, and send its records to that."""
+    nowhere = CommandError(
+        f"there is no {file} in {Path.cwd()}",
+        hint="'raftmq init && raftmq up' writes one, for three nodes on this machine, and starts them; --config FILE "
+        "names another",
+        code=ExitCode.USAGE,
+    )
+    if not (sys.stdin.isatty() and output.notices.is_terminal):
+        raise nowhere
+    question = f"There is no {file} in {Path.cwd()}. Write one, and start its {NODES} nodes on this machine?"
+    if not typer.confirm(question, default=True, err=True):
+        raise nowhere
+    write(file, Layout(CLUSTER, [LOOPBACK] * NODES))
+    output.notice(f"wrote {file}; the nodes keep their data in {Path.cwd() / DATA}")
+
+
+PROGRAMS = (
+    "Each program needs a certificate and rules: 'raftmq certs client NAME', and for example "
+    "'raftmq acl grant NAME producer --topic TOPIC'"
+)
+
+
+def _say_what_is_next(file: Path, layout: Layout, made: ClusterConfig) -> None:
+    option = "" if file == DEFAULT_CONFIG else f" --config {shlex.quote(str(file))}"
+    count = output.plural(len(made.nodes), "node")
+    if layout.is_local:
+        output.notice(f"wrote {file}: {count} on this machine. Next: raftmq up{option}")
+        addresses = [address for node in made.nodes for address in made.node(node.id).binds]
+        if taken := [address for address in addresses if listeners.obstacle(address)]:
+            output.notice(f"something listens at {taken[0]} already: end it, or choose other ports with --first-port")
+        if layout.tls:
+            output.notice(PROGRAMS)
+        return
+    output.notice(f"wrote {file}: {count}. Next: copy it to each host, and start its node there")
+    for node in made.nodes:
+        output.notice(f"  {node.host}: raftmq serve --node {node.id}{option}")
+    if layout.tls:
+        output.notice(
+            "Each host also gets certs/ca.pem, certs/access.seed and the two files of its node. certs/ca.key stays "
+            "here: whoever has it can make certificates. certs/admin.pem is for raftmq's commands, and may do "
+            "everything"
+        )
+        output.notice(PROGRAMS)
+    else:
+        output.notice(
+            "Nothing is encrypted, and whoever reaches the nodes' ports may read and change everything: let a firewall "
+            "keep others away, or begin with --tls"
+        )

@@ -1,0 +1,188 @@
+"""``raftmq up`` and ``raftmq down`` start and stop the nodes of a configuration on this machine."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from rich.console import RenderableType
+from rich.live import Live
+from rich.text import Text
+
+import raftmq
+from raftmq.cli import output, status
+from raftmq.cli.commands import init
+from raftmq.cli.commands.cluster import take_snapshot
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, certificates, edge, run
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.client import Client
+from raftmq.common.ids import NodeId
+from raftmq.config import load
+from raftmq.errors import RaftmqError
+
+REFRESH_SECONDS = 1.0
+PATIENCE_SECONDS = {status.Level.UNAVAILABLE: 30.0, status.Level.DEGRADED: 5.0, status.Level.HEALTHY: 0.0}
+"""How long `up --detach` waits for the cluster to leave each level for a better one before it shows the state."""
+
+
+def up(
+    config: ConfigOption = DEFAULT_CONFIG,
+    detach: Annotated[
+        bool, typer.Option("--detach", "-d", help="Return once they run; 'raftmq down' stops them.")
+    ] = False,
+) -> None:
+    """Start all nodes of the configuration on this machine and show how they are, until Ctrl-C stops them.
+
+    Where there is no cluster.yml, it offers to write one.
+    """
+    if config == DEFAULT_CONFIG and not config.exists():
+        with edge():
+            init.offer(config)
+    run(lambda: _up(config, detach))
+
+
+def down(
+    config: ConfigOption = DEFAULT_CONFIG,
+    node: Annotated[
+        int | None, typer.Option("--node", min=1, metavar="ID", help="Only this one; 'raftmq up -d' starts it again.")
+    ] = None,
+) -> None:
+    """Stop the nodes that 'raftmq up' started, one after the other."""
+    run(lambda: _down(config, node))
+
+
+async def _up(config: Path, detach: bool) -> None:
+    cluster = LocalCluster(load(config), config_file=config)
+    started = await cluster.start_all()
+    if not started:
+        output.notice("all nodes run already; 'raftmq cluster status' shows how they are, 'raftmq down' stops them")
+        return
+    try:
+        problem = await _settle(cluster, started)
+        if not detach:
+            if problem is not None:
+                output.complain(problem.message)
+            with suppress(asyncio.CancelledError):  # Ctrl-C or SIGTERM: the way this command is meant to end
+                await _watch(cluster)
+    except BaseException:
+        await _stop(cluster, started)
+        raise
+    if detach:  # the nodes go on running, even if their state cannot be shown
+        await _announce(cluster, problem)
+    else:
+        await _stop(cluster, started)
+
+
+async def _settle(cluster: LocalCluster, started: tuple[NodeId, ...]) -> CommandError | None:
+    """Wait until all nodes are ready. What keeps one from that is returned if there is a controller: the others go on,
+    since the cluster may need each of them. Without a controller, it is raised."""
+    try:
+        with output.notices.status(f"starting {output.nodes(started)}"):
+            await cluster.wait_ready(cluster.nodes)
+    except CommandError as problem:
+        if not await cluster.has_controller():
+            raise
+        return problem
+    return None
+
+
+async def _down(config: Path, only: int | None) -> None:
+    cluster = LocalCluster(load(config), config_file=config)
+    wanted = cluster.nodes if only is None else (cluster.config.node(only).node_id,)
+    running = tuple(node for node in wanted if node in cluster.running)
+    if running:
+        await _stop(cluster, running)
+    for node in wanted:
+        if file := cluster.elsewhere(node):
+            raise CommandError(
+                f"node {node} runs, and was started with another configuration file",
+                hint=f"'raftmq down --config {file}' stops it",
+            )
+    if not running:
+        output.notice("no node runs that 'raftmq up' has started")
+
+
+async def _stop(cluster: LocalCluster, nodes: tuple[NodeId, ...]) -> None:
+    """Stop nodes one after the other, so that each can hand its leaderships over to the nodes that are left."""
+    killed = []
+    for node in nodes:
+        with output.notices.status(f"stopping node {node}"):
+            if not await cluster.stop(node):
+                killed.append(node)
+    output.notice(f"stopped {output.nodes(nodes)}")
+    if killed:
+        raise CommandError(
+            f"{output.nodes(killed)} did not end in time and had to be killed",
+            hint=f"nothing acknowledged is lost by that; the reason may stand in {cluster.log_file(killed[0])}",
+            code=ExitCode.FAILED,
+        )
+
+
+async def _announce(cluster: LocalCluster, problem: CommandError | None) -> None:
+    """Show the state of the cluster once partitions have had time for an election. Exit code 1 if it is UNAVAILABLE."""
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    async with raftmq.connect(cluster.bootstrap, tls=certificates(cluster.config)) as client:
+        snapshot = await take_snapshot(client)
+        while loop.time() < began + PATIENCE_SECONDS[level := status.health(snapshot).level]:
+            await asyncio.sleep(REFRESH_SECONDS / 4)
+            snapshot = await take_snapshot(client)
+    output.show(status.render(snapshot))
+    output.notice("'raftmq down' stops the nodes")
+    if problem is not None:
+        raise problem
+    if level is status.Level.UNAVAILABLE:
+        raise typer.Exit(ExitCode.FAILED)
+
+
+async def _watch(cluster: LocalCluster) -> None:
+    """Show the state until Ctrl-C or SIGTERM (which cancel this task), or until no node runs any more."""
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    async with raftmq.connect(cluster.bootstrap, tls=certificates(cluster.config)) as client:
+        with _display() as show:
+            while cluster.running:
+                show(*await _look(cluster, client))
+                await asyncio.sleep(REFRESH_SECONDS)
+    raise CommandError("all nodes have ended", hint=f"their logs lie in {cluster.log_file(cluster.nodes[0]).parent}")
+
+
+@contextmanager
+def _display() -> Iterator[Callable[[RenderableType, str], None]]:
+    """Give a function that shows the cluster's state: on a terminal as tables, redrawn in place; elsewhere as a line,
+    each time that it changes."""
+    if output.console.is_terminal:
+        with Live(console=output.console, auto_refresh=False) as live:
+            yield lambda tables, _line: live.update(tables, refresh=True)
+        return
+    printed = ""
+
+    def show_line(_tables: RenderableType, line: str) -> None:
+        nonlocal printed
+        if line != printed:
+            output.notice(line)
+            printed = line
+
+    yield show_line
+
+
+async def _look(cluster: LocalCluster, client: Client) -> tuple[RenderableType, str]:
+    """Return the state of the cluster as tables for a terminal, and as one line."""
+    ended = [node for node in cluster.nodes if node not in cluster.running]
+    try:
+        snapshot = await take_snapshot(client)
+    except RaftmqError as error:
+        line = f"no answer: {error.message}"
+        return Text(line, style="bold red"), line
+    line = str(status.health(snapshot))
+    if ended:
+        line += f"; {output.nodes(ended)} ended, see {cluster.log_file(ended[0])}"
+    footer = Text(f"\nCtrl-C stops the nodes. Logs: {cluster.log_file(cluster.nodes[0]).parent}/*.log", style="dim")
+    return output.stack(status.render(snapshot), footer), line

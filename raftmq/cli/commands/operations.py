@@ -1,0 +1,393 @@
+"""``raftmq cluster``: operations (nodes and replicas that are added, drained, moved, repaired), recovery, upgrade."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from typing import Annotated, Literal
+
+import typer
+
+from raftmq.cli import output, plans
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.runtime import JsonOption, Target, Work, YesOption, client_command, confirm, run
+from raftmq.cli.times import span
+from raftmq.client import Client
+from raftmq.client.cluster import Cluster, GroupRecovery, RecoveryPlan
+from raftmq.client.types import ClusterDescription, ClusterVersion, OperationDescription, VersionHold
+from raftmq.config import Address
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Unimplemented
+
+CANCEL_WAIT_MS = 15_000
+WAIT_MS = 24 * 3600 * 1000
+"""How long a command waits at most for the operation that it began; Ctrl-C ends the waiting, not the operation."""
+
+NodeArgument = Annotated[int, typer.Argument(metavar="NODE", min=1, help="The node's id.", show_default=False)]
+Begin = Callable[[Cluster], Awaitable[OperationDescription]]
+
+
+@dataclass(frozen=True)
+class Mode:
+    """The options that say how far to follow an operation."""
+
+    check: Annotated[
+        bool, typer.Option("--check", help="Only say whether it could be done, and what would move: nothing is begun.")
+    ] = False
+    no_wait: Annotated[bool, typer.Option("--no-wait", help="Return when it is begun.")] = False
+
+
+@client_command
+async def add_node(
+    target: Target,
+    node: NodeArgument,
+    peer: Annotated[
+        str,
+        typer.Option(
+            metavar="HOST:PORT",
+            help="Where other nodes reach it (its peer_port). Not needed to take back a node that was drained.",
+        ),
+    ] = "",
+    *,
+    mode: Mode,
+    as_json: JsonOption = False,
+) -> None:
+    """Admit a node that runs ('raftmq serve') but is not in the cluster yet, or take back one that was drained."""
+    try:
+        address = Address.parse(peer) if peer else Address("", 0)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--peer") from None
+
+    async def begin(cluster: Cluster) -> OperationDescription:
+        try:
+            return await cluster.add_node(node, address.host, address.port, validate_only=mode.check)
+        except InvalidArgument as error:
+            if peer or error.field != "peer_host":
+                raise
+            missing = f"node {node} is not one that was drained: --peer has to say where the others reach it"
+            raise CommandError(missing, code=ExitCode.USAGE) from error
+
+    await _operate(target, mode, as_json, begin)
+
+
+@client_command
+async def drain(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
+    """Move every replica off a node, and its vote on the metadata. The node may be dead: others have the data."""
+    await _operate(target, mode, as_json, lambda cluster: cluster.drain_node(node, validate_only=mode.check))
+
+
+@client_command
+async def remove_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
+    """Take a drained node out of the cluster, for good: its data directory is not admitted again."""
+    await _operate(target, mode, as_json, lambda cluster: cluster.remove_node(node, validate_only=mode.check))
+
+
+@client_command
+async def move_replica(
+    target: Target,
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", show_default=False)],
+    partition: Annotated[int, typer.Argument(metavar="PARTITION", min=0, show_default=False)],
+    source: Annotated[int, typer.Option("--from", min=1, metavar="NODE", show_default=False)],
+    to: Annotated[int, typer.Option("--to", min=1, metavar="NODE", show_default=False)],
+    mode: Mode,
+    as_json: JsonOption = False,
+) -> None:
+    """Move one replica of a partition from node to node."""
+
+    def begin(cluster: Cluster) -> Awaitable[OperationDescription]:
+        return cluster.move_replica(topic, partition, source, to, validate_only=mode.check)
+
+    await _operate(target, mode, as_json, begin)
+
+
+@client_command
+async def repair_node(target: Target, node: NodeArgument, mode: Mode, as_json: JsonOption = False) -> None:
+    """Put the new, empty disk that a node was started with in the place of the one that it lost."""
+    await _operate(target, mode, as_json, lambda cluster: cluster.repair_node(node, validate_only=mode.check))
+
+
+@client_command
+async def balance(target: Target, mode: Mode, as_json: JsonOption = False) -> None:
+    """Give every node its share of replicas and leaders, by the room on disks and by load, with racks kept apart.
+
+    Shows first what moves where. A node that was added, or taken back, gets its share by this.
+    """
+    async with target.client() as client:
+        try:
+            planned = await client.cluster.balance(validate_only=True)
+        except Unimplemented:
+            earlier = "a node that was asked runs an earlier release, which cannot balance: upgrade all nodes first"
+            raise CommandError(earlier, code=ExitCode.REFUSED) from None
+    if mode.check or planned.is_over:
+        _show(planned, as_json)
+        return
+    if planned.plan is not None and not as_json:
+        output.say(plans.summary(planned.plan))
+        _show_plan(planned)
+    await _operate(target, mode, as_json, lambda cluster: cluster.balance())
+
+
+@client_command
+async def operations(
+    target: Target,
+    action: Annotated[Literal["cancel"] | None, typer.Argument(metavar="[cancel]", show_default=False)] = None,
+    operation_id: Annotated[int, typer.Argument(metavar="[ID]", min=0, show_default=False)] = 0,
+    as_json: JsonOption = False,
+) -> None:
+    """Show operations, what they wait for and how they ended; or cancel one that runs."""
+    if action is not None and not operation_id:
+        raise typer.BadParameter("says which operation is to be cancelled", param_hint="ID")
+    async with target.client() as client:
+        if action is not None:
+            _show(await _cancel(client, operation_id), as_json)
+            return
+        known = await client.cluster.operations()
+    columns = ("#id", "what", "state", "#moves left", "waits for, or why")
+    output.show_list(known, columns, _row, as_json=as_json, nothing="no operations yet")
+
+
+async def _cancel(client: Client, operation_id: int) -> OperationDescription:
+    """Cancel an operation, and wait a little for its end: only then is known how many of its moves were done."""
+    cancelled = await client.cluster.cancel_operation(operation_id)
+    try:
+        return await client.cluster.wait(operation_id, timeout_ms=CANCEL_WAIT_MS, told=_Progress().update)
+    except DeadlineExceeded:
+        output.notice("what is under way has yet to be taken back, or brought to its end: 'raftmq cluster operations'")
+        return cancelled
+
+
+async def _operate(target: Target, mode: Mode, as_json: bool, begin: Begin) -> None:
+    """Begin an operation and wait for its end, unless `mode` says otherwise. Exit code 1 if it was cancelled."""
+    async with target.client() as client:
+        operation = await begin(client.cluster)
+        if not (mode.no_wait or mode.check or operation.is_over):
+            cancel = f"'raftmq cluster operations cancel {operation.operation_id}'"
+            output.notice(f"{_line(operation)}; Ctrl-C ends the waiting, {cancel} the operation")
+            operation = await client.cluster.wait(operation.operation_id, timeout_ms=WAIT_MS, told=_Progress().update)
+    _show(operation, as_json)
+    if operation.state == "cancelled":
+        raise CommandError(f"operation {operation.operation_id} was cancelled", code=ExitCode.FAILED)
+
+
+def _show(operation: OperationDescription, as_json: bool) -> None:
+    if as_json:
+        output.show_json(asdict(operation))
+    elif operation.is_over and not operation.operation_id:
+        output.say(f"nothing is to be moved: {operation.reason}")
+    elif not operation.operation_id:
+        moves = "" if operation.plan is None else f"; {plans.summary(operation.plan)}"
+        output.say(f"{_what(operation)}: it can be done{moves}")
+        _show_plan(operation)
+    else:
+        why = f"; {operation.reason}" if operation.is_over and operation.reason else ""
+        output.say(f"{_line(operation)}{why}")
+
+
+def _show_plan(operation: OperationDescription) -> None:
+    if operation.plan is not None and (operation.plan.moves or operation.kind == "balance"):
+        output.show(plans.tables(operation.plan))
+    if more := plans.afterwards(operation):
+        output.say(more)
+
+
+class _Progress:
+    """Prints what an operation waits for, each time that the reason or the number of moves left changes."""
+
+    def __init__(self) -> None:
+        self._printed: tuple[int, str] | None = None
+
+    def update(self, operation: OperationDescription) -> None:
+        state = operation.moves_left, operation.reason
+        if state != self._printed and operation.reason and not operation.is_over:
+            done = operation.moves - operation.moves_left
+            moved = f"{done} of {operation.moves} replicas moved; " if operation.moves else ""
+            output.notice(f"{moved}{operation.reason}")
+        self._printed = state
+
+
+def _what(operation: OperationDescription) -> str:
+    if operation.kind == "move_replica":
+        where = f"{operation.topic}/{operation.partition}" if operation.topic else "a deleted topic"
+        return f"move_replica {where} from {operation.node_id} to {operation.to_node_id}"
+    return "balance" if operation.kind == "balance" else f"{operation.kind} {operation.node_id}"
+
+
+def _line(operation: OperationDescription) -> str:
+    return f"operation {operation.operation_id}: {_what(operation)}: {operation.state}"
+
+
+def _row(operation: OperationDescription) -> tuple[object, ...]:
+    # A cancelled operation has no moves left; its reason says how many were done.
+    is_counted = operation.moves and operation.state != "cancelled"
+    left = f"{operation.moves_left} of {operation.moves}" if is_counted else "-"
+    return operation.operation_id, _what(operation), operation.state, left, operation.reason or "-"
+
+
+@client_command
+def upgrade(target: Target, yes: YesOption = False) -> Work:
+    """End an upgrade: say what the cluster version waits for and what the next one brings, ask, and raise it.
+
+    Until then every node can be put back to the version of raftmq that it ran before; afterwards none can.
+    """
+    seen: list[ClusterVersion] = []
+
+    async def look() -> None:
+        async with target.look_up() as client:
+            seen.append(_known(await client.cluster.describe()))
+
+    async def finish(version: int) -> None:
+        async with target.client() as client:
+            await client.cluster.raise_version(version)
+        output.say(f"the cluster uses version {version}")
+
+    run(look)
+    (standing,) = seen
+    hold = standing.hold
+    if hold is None:
+        output.say(_nothing_held(standing))
+        raise typer.Exit(ExitCode.FAILED if standing.behind or standing.unheard else ExitCode.OK)
+    output.say("\n".join(brings(standing.version, hold.version)))
+    if hold.away:
+        output.notice(f"{nodes(hold.away)} is away: put back to the version before, it will not be let in any more")
+    if not yes:
+        confirm("There is no way back from this. Raise the cluster version?")
+    return finish(hold.version)
+
+
+def held_back(hold: VersionHold) -> str:
+    """Say why the cluster keeps its version though all nodes understand a newer one, for how long, and to what use."""
+    causes = []
+    if hold.held_by:
+        causes.append(f"{nodes(hold.held_by)} (timeouts.downgrade_window_ms is 0 there)")
+    if hold.away:
+        causes.append(f"{nodes(hold.away)} being away")
+    if hold.rises_in_ms is not None:
+        causes.append(f"timeouts.downgrade_window_ms for {_about(hold.rises_in_ms)} more")
+    return (
+        f"version {hold.version} is held back by {' and by '.join(causes)}: until it is used, nodes can be put back to "
+        "the raftmq that they ran before; 'raftmq cluster upgrade' ends that"
+    )
+
+
+def brings(present: int, version: int) -> list[str]:
+    """List what a cluster gains when it goes from version `present` to `version`, one line for each version."""
+    # Imported here: it brings all of the metadata with it, which no other command needs.
+    from raftmq.core.metadata.features import BROUGHT
+
+    gains = [
+        f"  {number}: {BROUGHT.get(number, 'newer than this command: see the change log of raftmq')}"
+        for number in range(present + 1, version + 1)
+    ]
+    return [f"the cluster uses version {present}, and all nodes understand {version}, which brings:", *gains]
+
+
+def nodes(numbers: Sequence[int]) -> str:
+    return f"node {', '.join(map(str, numbers))}"
+
+
+def _about(milliseconds: int) -> str:
+    """Write a duration, rounded up to hours, minutes or seconds."""
+    unit = next((unit for unit in (3_600_000, 60_000) if milliseconds > unit), 1_000)
+    return span(-(-milliseconds // unit) * unit)
+
+
+def _known(cluster: ClusterDescription) -> ClusterVersion:
+    if cluster.version is None:
+        raise CommandError("the node that answers is too old to tell: upgrade it first", code=ExitCode.FAILED)
+    return cluster.version
+
+
+def _nothing_held(standing: ClusterVersion) -> str:
+    if standing.behind:
+        waits = f"version {standing.newest} needs {nodes(standing.behind)} to be upgraded, or removed, first"
+    elif standing.unheard:
+        waits = f"{nodes(standing.unheard)} has yet to register: try again"
+    else:
+        waits = "that is the newest that its nodes understand"
+    return f"the cluster uses version {standing.version}: {waits}"
+
+
+COLUMNS = ("what", "goes on from", "also left on", "lost on", "certainly there", "becomes committed", "newest entry")
+
+_MISSING = (
+    "What may be missing: whatever the lost disks alone had acknowledged. That is nothing where a replica that is left "
+    "was in sync; else compare its newest entry with the time of the loss."
+)
+_INSTEAD = (
+    "If one of these disks can still be read, start its node with it instead: then nothing is missing. If these nodes "
+    "are only cut off from here, mend the network: two histories would go on after the next command. A backup can be "
+    "restored to a new cluster."
+)
+_NEVER_AGAIN = (
+    "Where they reach one of the others they are refused; where they reach only each other, nothing can keep them from "
+    "going on as the old cluster."
+)
+
+
+@client_command
+async def recover(
+    target: Target,
+    confirm: Annotated[
+        str,
+        typer.Option(metavar="PLAN", help="Carry out the plan of this id: what the lost disks alone had is given up."),
+    ] = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Go on with the replicas that are left, where the majority of the disks is lost for good.
+
+    Without --confirm it changes nothing: it shows what is left, what may be missing, and the command that does it.
+    """
+    async with target.client() as client:
+        plan = await client.cluster.recover(confirm)
+    if as_json:
+        output.show_json(asdict(plan))
+    elif not plan.plan_id:
+        output.say("every group has a majority: there is nothing to recover")
+    else:
+        for line in _done(plan) if plan.done else _planned(plan):
+            output.console.print(line, markup=False, soft_wrap=True)
+
+
+def _planned(plan: RecoveryPlan) -> Iterable[object]:
+    yield f"No majority of the replicas is left of {_groups(plan)}. Nothing has been changed yet."
+    yield ""
+    yield output.table("", COLUMNS, (_group_row(group) for group in plan.groups))
+    yield ""
+    lost = output.nodes(disk.node_id for disk in plan.given_up)
+    if plan.given_up:
+        yield f"To go on with what is left would give up, for good, the disks of {lost}:"
+        for disk in plan.given_up:
+            yield f"  node {disk.node_id} {'runs, with another disk' if disk.replaced else 'does not answer'}"
+        yield _MISSING
+        yield _INSTEAD
+        yield f"Make sure that {lost} never start again with these disks. {_NEVER_AGAIN}"
+        yield ""
+    yield f"To do it: 'raftmq cluster recover --confirm {plan.plan_id}'"
+
+
+def _done(plan: RecoveryPlan) -> Iterable[object]:
+    yield f"recovered from the replicas that were left: {_groups(plan)}"
+    yield "records can be read; new ones are taken where as many replicas are in sync as their topic asks for"
+    for disk in plan.given_up:
+        first = "" if disk.replaced else "start it with an empty data directory, then "
+        yield f"node {disk.node_id}: {first}'raftmq cluster repair-node {disk.node_id}' brings its replicas back"
+
+
+def _groups(plan: RecoveryPlan) -> str:
+    partitions = sum(bool(group.topic) for group in plan.groups)
+    parts = ["the metadata"] if partitions < len(plan.groups) else []
+    return " and ".join([*parts, *([output.plural(partitions, "partition")] if partitions else [])])
+
+
+def _group_row(group: GroupRecovery) -> tuple[str, ...]:
+    newest = group.newest_entry_ms
+    uncommitted = group.log_end_offset - group.high_watermark
+    return (
+        f"{group.topic}/{group.partition}" if group.topic else "metadata",
+        f"node {group.leader}" if group.leader else "nothing: it begins anew, empty",
+        ", ".join(map(str, group.left)) or "-",
+        ", ".join(map(str, group.lost)) or "-",
+        f"records before offset {group.high_watermark}" if group.topic and group.high_watermark else "-",
+        output.plural(uncommitted, "record") if uncommitted else "-",
+        "-" if newest is None else datetime.fromtimestamp(newest / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC"),
+    )

@@ -1,0 +1,192 @@
+"""``raftmq publish`` sends records through an exchange; ``raftmq request`` sends a request and prints the reply."""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.commands.exchange import ExchangeArgument, RoutingKeyOption
+from raftmq.cli.commands.produce import AcksName, AcksOption
+from raftmq.cli.input import lines, options
+from raftmq.cli.input.line_splitter import Reading, bytes_of
+from raftmq.cli.input.rows import separator_of, split
+from raftmq.cli.positions import Places
+from raftmq.cli.runtime import JsonOption, Target, Waits, client_command
+from raftmq.client import Acks, Client, NewRecord, Published
+
+GROUP_LINES_MAX = 500
+GROUP_BYTES_MAX = 256 * 1024
+
+
+@client_command
+async def publish(
+    target: Target,
+    name: ExchangeArgument,
+    files: options.FilesArgument = None,
+    routing_key: RoutingKeyOption = "",
+    *,
+    extras: options.ExtrasOptions,
+    key_separator: options.KeySeparatorOption = "",
+    encoding: options.EncodingOption = None,
+    exact: options.ExactOption = False,
+    mandatory: Annotated[bool, typer.Option("--mandatory", help="Refuse what reaches no topic.")] = False,
+    acks: AcksOption = AcksName.ALL,
+    message_id: Annotated[
+        str,
+        typer.Option(
+            metavar="ID",
+            help="Run again with the same input and ID, no topic gets anything twice. Topics remember ID/1, ID/2, ..., "
+            "one for every 500 lines.",
+        ),
+    ] = "",
+    as_json: JsonOption = False,
+) -> None:
+    """Send each line to every topic that the exchange leads to, under one routing key.
+
+    Each topic takes the lines or refuses them by itself, and the end tells of each. Where one refuses, nothing more is
+    sent. Where --deliver-at is given, the end tells the offset of each record as well, for 'queue cancel'.
+    """
+    sending = _Sending(name, routing_key, extras.parsed(), mandatory, Acks[acks.name], message_id)
+    reading = options.reading_of(encoding, exact=exact)
+    try:
+        async with target.client(Waits(f"a topic behind {name}")) as client:
+            await sending.send_all(client, files or [lines.STDIN], reading, separator_of(key_separator))
+    finally:
+        sending.report(as_json)
+
+
+@dataclass
+class _Sending:
+    """Sends lines to an exchange, and counts the records that each topic took or refused."""
+
+    exchange: str
+    routing_key: str
+    extras: options.Extras
+    mandatory: bool
+    acks: Acks
+    message_id: str
+    sent: int = 0
+    unroutable: int = 0
+    appended: Counter[str] = field(default_factory=Counter)
+    refused_by: set[str] = field(default_factory=set)
+    scheduled: Places = field(default_factory=Places)
+
+    async def send_all(self, client: Client, sources: list[Path], reading: Reading, separator: bytes) -> None:
+        """Send all lines, in groups. Raises the first error of a topic, after the group with that error was sent."""
+        number = 0
+        async for group in _groups(sources, reading, steady=bool(self.message_id)):
+            number += 1
+            await self._send(client, [self._record(line, separator, client.time_ms()) for line in group], number)
+
+    def _record(self, line: bytes, separator: bytes, now_ms: int) -> NewRecord:
+        key, value = split(line, separator)
+        return self.extras.record(value, key, now_ms)
+
+    async def _send(self, client: Client, records: list[NewRecord], number: int) -> None:
+        published = await client.publish_batch(
+            self.exchange,
+            records,
+            routing_key=self.routing_key,
+            headers=self.extras.headers,
+            mandatory=self.mandatory,
+            acks=self.acks,
+            message_id=f"{self.message_id}/{number}" if self.message_id else "",
+            raise_errors=False,
+        )
+        self.sent += len(records)
+        self._count(published, len(records))
+        for failed in published.failed:
+            assert failed.error is not None
+            failed.error.message = f"topic {failed.topic}: {failed.error.message}"
+            raise failed.error
+
+    def _count(self, published: Published, records: int) -> None:
+        self.unroutable += 0 if published.routed else records
+        for topic in published.topics:
+            self.appended[topic.topic] += sum(receipt.count for receipt in topic.receipts)
+            if topic.error is not None:
+                self.refused_by.add(topic.topic)
+            for receipt in topic.receipts if self.extras.deliver_at else ():
+                self.scheduled.add(topic.topic, receipt.partition, receipt.base_offset, receipt.count)
+
+    def report(self, as_json: bool) -> None:
+        topics = dict(sorted(self.appended.items()))
+        if as_json:
+            document = {"sent": self.sent, "unroutable": self.unroutable, "topics": topics}
+            document["refused_by"] = sorted(self.refused_by)
+            scheduled = {"scheduled": self.scheduled.document()} if self.extras.deliver_at else {}
+            output.show_json(document | scheduled)
+            return
+        for topic, count in topics.items():
+            offsets = ", ".join(
+                f"partition {partition}{self.scheduled.describe(topic, partition)}"
+                for partition in self.scheduled.partitions(topic)
+            )
+            output.notice(
+                f"{output.plural(count, 'record')} acknowledged by topic {topic}{': ' if offsets else ''}{offsets}"
+            )
+        if self.unroutable:
+            output.notice(f"{output.plural(self.unroutable, 'record')} reached no topic")
+
+
+async def _groups(sources: list[Path], reading: Reading, *, steady: bool) -> AsyncIterator[list[bytes]]:
+    """Yield the lines in groups of at most 500 lines and 256 KiB; a longer line is a group alone.
+
+    `steady`: the groups depend on the lines alone, because a second run with the same message id must form the same
+    groups. Otherwise a group does not wait for lines that the user has yet to type.
+    """
+    group: list[bytes] = []
+    size = 0
+    async for chunk in lines.read_lines(sources, reading):
+        for line in chunk:
+            if group and (len(group) == GROUP_LINES_MAX or size + len(line) > GROUP_BYTES_MAX):
+                yield group
+                group, size = [], 0
+            group.append(line)
+            size += len(line)
+        if group and not steady:
+            yield group
+            group, size = [], 0
+    if group:
+        yield group
+
+
+@client_command
+async def request(
+    target: Target,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The topic that takes requests.", show_default=False)],
+    value: Annotated[str, typer.Argument(metavar="VALUE", help="What is asked.", show_default=False)],
+    reply_to: Annotated[
+        str, typer.Option("--reply-to", metavar="TOPIC", help="Where the reply is expected.", show_default=False)
+    ],
+    by_exchange: Annotated[bool, typer.Option("--exchange", help="NAME is that of an exchange.")] = False,
+    routing_key: RoutingKeyOption = "",
+    key: Annotated[str, typer.Option(metavar="KEY", help="The request's key.")] = "",
+    timeout_ms: Annotated[int, typer.Option(min=1, help="How long to wait for the reply.")] = 30_000,
+) -> None:
+    """Send a request, and print the first reply to it.
+
+    Both are records. The request has headers raftmq-reply-to and raftmq-correlation-id; the reply is the record in
+    TOPIC with the same raftmq-correlation-id.
+    """
+    if name == reply_to and not by_exchange:
+        raise typer.BadParameter(
+            "is the topic that takes requests: each would be its own reply", param_hint="--reply-to"
+        )
+    async with target.client() as client, client.requester(reply_to) as requester:
+        reply = await requester.request(
+            bytes_of(value),
+            topic="" if by_exchange else name,
+            exchange=name if by_exchange else "",
+            routing_key=routing_key,
+            key=bytes_of(key) or None,
+            timeout_ms=timeout_ms,
+        )
+    sys.stdout.buffer.write((reply.value or b"") + b"\n")

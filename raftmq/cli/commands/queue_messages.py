@@ -1,0 +1,474 @@
+"""``raftmq queue``: the commands for single messages."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import re
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from subprocess import PIPE
+from typing import Annotated, Literal
+
+import typer
+
+from raftmq.cli import output
+from raftmq.cli.amqp_queues import envelope_field, envelope_in, topic_of
+from raftmq.cli.commands.consume import bytes_field, json_line
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.input.line_splitter import bytes_of
+from raftmq.cli.runtime import LOOK_UP_S, GroupArgument, JsonOption, Target, TopicArgument, Waits, client_command
+from raftmq.cli.times import moment
+from raftmq.client import Client
+from raftmq.client.publishing import REPLY_TO, header
+from raftmq.client.queue import QueueMessage, QueueWorker
+from raftmq.client.queue_admin import PeekedMessage, ProcessedKey, SettledTokens, State
+from raftmq.client.queue_message import LEASE_MS_MAX, LEASE_MS_MIN
+from raftmq.client.types import NewRecord
+
+ErrorOption = Annotated[str, typer.Option(help="What went wrong, for whoever looks at dead letters.")]
+PartitionOption = Annotated[int | None, typer.Option("--partition", "-p", min=0, help="Only this one.")]
+Verdict = Literal["ack", "release", "retry", "park"]
+Then = Literal[Verdict, "hold"]
+
+
+@client_command
+async def receive(
+    target: Target,
+    name: TopicArgument,
+    group: GroupArgument,
+    maximum: Annotated[int, typer.Option("--max", min=1, metavar="N", help="End after so many messages.")] = 1,
+    wait_ms: Annotated[int, typer.Option(min=0, help="How long to wait for each.")] = 1_000,
+    then: Annotated[
+        Then,
+        typer.Option(
+            help="What is done with each message once it is printed. hold: nothing; its token, which stands before the "
+            "value, is for 'queue ack', 'release', 'retry', 'park' and 'extend' until its lease is over."
+        ),
+    ] = "ack",
+    lease_ms: Annotated[
+        int | None,
+        typer.Option(min=LEASE_MS_MIN, max=LEASE_MS_MAX, help="How long it is held. Unset: as the group says."),
+    ] = None,
+    partition: Annotated[int | None, typer.Option("--partition", "-p", min=0, help="Only from this one.")] = None,
+    worker: Annotated[str, typer.Option(metavar="NAME", help="Who has them, for 'peek --state leased'.")] = "",
+    as_json: Annotated[bool, typer.Option("--json", help="Print an object with everything a line.")] = False,
+) -> None:
+    """Take messages: print each, and acknowledge it (or what --then says). Values, a line each, unless --json."""
+    partitions = None if partition is None else [partition]
+    taken = 0
+    async with (
+        target.client(Waits(name, reads=True)) as client,
+        client.queue(name, group, prefetch=1, lease_ms=lease_ms, partitions=partitions, worker=worker) as queue,
+    ):
+        while taken < maximum and (message := await next_message(queue, wait_ms)) is not None:
+            sys.stdout.buffer.write(_line(message, as_json, with_token=then == "hold"))
+            sys.stdout.buffer.flush()
+            taken += 1
+            await _settle(message, then)
+    if not taken:
+        async with target.look_up() as client:
+            output.notice(await why_nothing_comes(client, name, group))
+
+
+async def next_message(queue: QueueWorker, wait_ms: int) -> QueueMessage | None:
+    """Return a message that is there now, or the next that arrives within `wait_ms`; None: no message.
+
+    The wait begins when all partitions have answered the first poll, for which they have `LOOK_UP_S` seconds.
+    """
+    await queue.polled(LOOK_UP_S * 1000)
+    return await queue.get(wait_ms)
+
+
+async def _settle(message: QueueMessage, then: Then) -> None:
+    match then:
+        case "ack":
+            await message.ack()
+        case "release":
+            await message.release()
+        case "retry":
+            await message.retry(error="queue receive")
+        case "park":
+            await message.park("queue receive")
+        case "hold":
+            message.settled()
+
+
+async def why_nothing_comes(client: Client, topic: str, group: str) -> str:
+    """Say why no message was delivered, so that a user does not search for messages that exist but cannot come."""
+    described, counts = await client.queues.describe_group(topic, group)
+    if described.settings.paused:
+        return f"the group is paused: 'raftmq queue set {topic} {group} paused=false'"
+    if any(partition.breaker_open_until_ms is not None for partition in counts):
+        return f"the circuit breaker is open: 'raftmq queue describe {topic} {group}'"
+    held = [
+        (sum(getattr(partition, state) for partition in counts), state)
+        for state in ("leased", "delayed", "waiting", "parked")
+    ]
+    states = ", ".join(f"{count:,} are {state}" for count, state in held if count)
+    return f"no messages there{f' ({states})' if states else ''}; --wait-ms waits longer"
+
+
+# -- by token ----------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True)
+class Held:
+    """The arguments that name messages which somebody holds."""
+
+    name: TopicArgument
+    group: GroupArgument
+    tokens: Annotated[
+        list[str], typer.Argument(metavar="TOKEN", help="Of messages, as 'queue receive --then hold' printed them.")
+    ]
+
+    def decoded(self) -> list[bytes]:
+        try:
+            return [base64.b64decode(token, validate=True) for token in self.tokens]
+        except ValueError:  # no base64, or not even ASCII
+            raise typer.BadParameter("is none that 'queue receive --then hold' printed", param_hint="TOKEN") from None
+
+    async def settle(
+        self,
+        target: Target,
+        verdict: Verdict,
+        *,
+        delay_ms: int | None = None,
+        reason: str = "",
+        error: str = "",
+        keys: Sequence[str] = (),
+    ) -> None:
+        """Settle the messages, and say which of `keys` the group remembered as processed before."""
+        known, processed = self.decoded(), [bytes_of(key) for key in keys]
+        async with target.client() as client:
+            settled = await client.queues.settle(
+                self.name, self.group, known, verdict,
+                delay_ms=delay_ms, reason=reason, error=error, processed_keys=processed,
+            )  # fmt: skip
+        if settled.at_end:
+            output.notice(f"{len(settled.at_end)} had failed too often, and are parked or dropped")
+        if settled.already_processed:
+            before = ", ".join(keys[position] for position in settled.already_processed)
+            output.notice(f"processed before, under other messages: {before}")
+        self.check(settled)
+
+    def check(self, settled: SettledTokens) -> None:
+        """Print which messages the broker refused, and raise CommandError if there are any."""
+        for position, error in sorted(settled.refused.items()):
+            output.complain(f"{self.tokens[position]}: {error.reason}: {error}")
+        if settled.refused:
+            raise CommandError(f"{len(settled.refused)} of {len(self.tokens)} were refused", code=ExitCode.FAILED)
+
+
+@client_command
+async def ack(
+    target: Target,
+    held: Held,
+    processed_key: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="KEY",
+            help="What the work is known by, remembered in the same step: 'queue processed' finds it. Given once for "
+            "each token, in their order; '': none.",
+        ),
+    ] = None,
+) -> None:
+    """Messages that are held are done. Exit code 1 where the lease of one of them was over."""
+    keys = processed_key or []
+    if keys and len(keys) != len(held.tokens):
+        raise typer.BadParameter(f"{len(keys)} for {len(held.tokens)} tokens", param_hint="--processed-key")
+    await held.settle(target, "ack", keys=keys)
+
+
+@client_command
+async def release(target: Target, held: Held) -> None:
+    """Give messages that are held back to the queue at once, without a penalty."""
+    await held.settle(target, "release")
+
+
+@client_command
+async def retry(
+    target: Target,
+    held: Held,
+    delay_ms: Annotated[
+        int | None, typer.Option(min=0, help="When it comes again. Unset: as the group's back-off says.")
+    ] = None,
+    error: ErrorOption = "",
+) -> None:
+    """Messages that are held have failed, and come again; the last time they do, they are at their end."""
+    await held.settle(target, "retry", delay_ms=delay_ms, error=error)
+
+
+@client_command
+async def park(
+    target: Target,
+    held: Held,
+    reason: Annotated[str, typer.Option(help="A word to find it by.")] = "",
+    error: ErrorOption = "",
+) -> None:
+    """Make dead letters of messages that are held; see 'queue peek' and 'queue redrive'."""
+    await held.settle(target, "park", reason=reason, error=error)
+
+
+@client_command
+async def extend(
+    target: Target,
+    held: Held,
+    lease_ms: Annotated[
+        int | None, typer.Option(min=0, max=LEASE_MS_MAX, help="From now on. Unset: as the group says.")
+    ] = None,
+    alone: Annotated[
+        bool, typer.Option("--alone", help="Not the others of their leases; and also for less long, down to 0.")
+    ] = False,
+) -> None:
+    """Hold messages for longer."""
+    if lease_ms is not None and lease_ms < LEASE_MS_MIN and not alone:
+        raise typer.BadParameter(f"is at least {LEASE_MS_MIN}, unless --alone", param_hint="--lease-ms")
+    known = held.decoded()
+    async with target.client() as client:
+        held.check(await client.queues.extend(held.name, held.group, known, lease_ms, alone=alone))
+
+
+def _line(message: QueueMessage, as_json: bool, *, with_token: bool) -> bytes:
+    token = {"token": base64.b64encode(message.token).decode()} if with_token else {}
+    if not as_json:
+        return "".join(f"{text} " for text in token.values()).encode() + (message.value or b"") + b"\n"
+    counts = {"attempt": message.attempt, "failures": message.failures}
+    return json_line(
+        message, append_time_ms=message.append_time_ms, **counts, **token, **envelope_field(message.headers)
+    )
+
+
+PEEKED_AT_ONCE = 1_000
+
+
+@client_command
+async def peek(
+    target: Target,
+    name: TopicArgument,
+    group: GroupArgument,
+    state: Annotated[State, typer.Option(help="Which messages.")] = "parked",
+    partition: PartitionOption = None,
+    maximum: Annotated[int, typer.Option("--max", min=1, max=100_000, help="Of each partition.")] = 100,
+    offset: Annotated[int, typer.Option(min=0, help="From this one on.")] = 0,
+    as_json: JsonOption = False,
+) -> None:
+    """Look at messages in one state, the dead letters unless said otherwise. Changes nothing."""
+    name = topic_of(name, group)
+    found: list[PeekedMessage] = []
+    more: list[str] = []
+    async with target.client() as client:
+        topic = await client.admin.describe_topic(name)
+        wanted = [item.partition for item in topic.partitions] if partition is None else [partition]
+        for number in wanted:
+            messages, next_offset = await _peek(client, (name, group, number), state, offset, maximum)
+            found += messages
+            more += [] if next_offset is None else [f"--partition {number} --offset {next_offset}"]
+    if more:
+        output.notice(f"there are more: {', '.join(more)}")
+    columns = [*_COLUMNS, *_COLUMNS_OF[state]]
+    if any(envelope_in(item.headers) for item in found):
+        at = columns.index("key")
+        columns[at : at + 1] = ["key"] * any(item.key is not None for item in found) + ["exchange", "routing key"]
+    output.show_list(
+        found, columns, lambda item: [_cell(item, column) for column in columns],
+        as_json=as_json, nothing=f"no messages are {state}", document=_peeked_document,
+    )  # fmt: skip
+
+
+async def _peek(
+    client: Client, where: tuple[str, str, int], state: State, offset: int, most: int
+) -> tuple[list[PeekedMessage], int | None]:
+    """Return up to `most` messages of a partition, and the offset to go on from; None: no more messages."""
+    found: list[PeekedMessage] = []
+    next_offset: int | None = offset
+    while next_offset is not None and len(found) < most:
+        wanted = min(PEEKED_AT_ONCE, most - len(found))
+        messages, next_offset = await client.queues.peek(*where, state, offset=next_offset, max_messages=wanted)
+        found += messages
+    return found, next_offset
+
+
+def _peeked_document(one: PeekedMessage) -> dict[str, object]:
+    document = asdict(one)
+    headers = [{"name": name, **bytes_field("value", value)} for name, value in one.headers]
+    del document["key"], document["value"]
+    document |= envelope_field(one.headers)
+    return {**document, **bytes_field("key", one.key), **bytes_field("value", one.value), "headers": headers}
+
+
+_COLUMNS = ("#partition", "#offset", "key", "value", "#attempts", "#failures")
+_COLUMNS_OF = {
+    "ready": ("waits",),
+    "leased": ("worker", "#seconds left"),
+    "delayed": ("#seconds left",),
+    "parked": ("#redrives", "since", "reason", "error"),
+}
+TEXT_SHOWN = 40
+
+
+def _cell(one: PeekedMessage, column: str) -> object:
+    match column.removeprefix("#"):
+        case "key" | "value" as field:
+            data: bytes | None = getattr(one, field)
+            text = "" if data is None else data[: 4 * TEXT_SHOWN + 4].decode(errors="replace")
+            return text if len(text) <= TEXT_SHOWN else f"{text[: TEXT_SHOWN - 3]}..."
+        case "exchange" | "routing key" as field:
+            envelope = envelope_in(one.headers)
+            return "" if envelope is None else envelope.exchange if field == "exchange" else envelope.key
+        case "waits":
+            return "behind its key" if one.waiting else ""
+        case "since":
+            return "" if one.parked_at_ms is None else moment(one.parked_at_ms)
+        case "seconds left":
+            return "" if one.remaining_ms is None else f"{one.remaining_ms / 1000:.1f}"
+        case field:
+            return getattr(one, field)
+
+
+PIPED_BY = "raftmq-piped-by"
+"""Header of every record that a pipe publishes. Its value is the name of the pipe's group: a pipe of the same group
+acknowledges such a record and runs no command for it."""
+
+
+@client_command
+async def pipe(
+    target: Target,
+    name: TopicArgument,
+    group: GroupArgument,
+    words: Annotated[
+        list[str], typer.Argument(metavar="-- COMMAND...", help="Is given a message's value on its standard input.")
+    ],
+    maximum: Annotated[int, typer.Option("--max", min=0, metavar="N", help="End after so many; 0: never.")] = 0,
+    wait_ms: Annotated[int, typer.Option(min=0, help="End when none has come for so long.")] = 1_000,
+    reply: Annotated[
+        bool, typer.Option("--reply", help="Send all that it prints as the reply to whoever asked: 'raftmq request'.")
+    ] = False,
+    processed_key: Annotated[
+        str,
+        typer.Option(
+            metavar="key|header:NAME",
+            help="What the work is known by: the message's key, or a header. The command runs for each of several "
+            "messages with the same, and the lines of one are published. 'queue processed' finds it.",
+        ),
+    ] = "",
+) -> None:
+    """Run a command for each message. The lines that it prints are published, with the message's key, to the message's
+    partition, and the message is acknowledged: both or neither. With --reply they go to whoever asked, and only there.
+    Where the command fails, the message is retried. It is held for as long as the command runs: Ctrl-C and SIGTERM wait
+    for that."""
+    if shutil.which(words[0]) is None:
+        raise typer.BadParameter(f"there is no command '{words[0]}'")
+    if not re.fullmatch("|key|header:.+", processed_key, re.DOTALL):
+        raise typer.BadParameter("is neither key nor header:NAME", param_hint="--processed-key")
+    ended: Counter[Ended] = Counter()
+    async with target.client(Waits(name, reads=True)) as client, client.queue(name, group, prefetch=1) as worker:
+        piping = Piping(words, group, processed_key, client if reply else None)
+        while (not maximum or ended.total() < maximum) and (message := await next_message(worker, wait_ms)) is not None:
+            if (PIPED_BY, group.encode()) in message.headers:
+                await message.ack()
+            else:
+                ended[await piping.to_its_end(message)] += 1
+    before = ended["processed before"]
+    repeated = f"; {before} of them had been processed before, under other messages" if before else ""
+    output.notice(f"{ended['done'] + before} messages done{repeated}")
+    if failed := ended["failed"]:
+        raise CommandError(f"the command failed {failed} times; those messages come again", code=ExitCode.FAILED)
+
+
+Ended = Literal["done", "processed before", "failed"]
+"""How the work on a message ended. "processed before": the group remembered its processed key already, so that it was
+acknowledged, and nothing was published."""
+
+
+@dataclass(frozen=True)
+class Piping:
+    words: Sequence[str]
+    """The command and its arguments."""
+    group: str
+    source: str = ""
+    """Of processed keys: ``key``, the message's key; ``header:NAME``, the header of that name; empty: there is none."""
+    replies: Client | None = None
+    """Sends the command's output as the reply to a request; None: the output is published."""
+
+    async def to_its_end(self, message: QueueMessage) -> Ended:
+        """Run the command and settle the message, even if this task is cancelled (by Ctrl-C or SIGTERM).
+
+        The command runs on after a cancellation. If its message were given up then, another worker would do the same
+        work at the same time, and the work would be done twice.
+        """
+        is_ending = asyncio.Event()
+        step = asyncio.create_task(self._step(message, is_ending))
+        try:
+            return await asyncio.shield(step)
+        except asyncio.CancelledError:
+            is_ending.set()
+            # The event loop prints this, not this task: the next Ctrl-C would be raised into the task.
+            waits = f"waiting for {self.words[0]} to end; once more gives up"
+            asyncio.get_running_loop().call_soon(output.notice, waits)
+            await step
+            raise
+
+    async def _step(self, message: QueueMessage, is_ending: asyncio.Event) -> Ended:
+        # A thread starts the process, not the event loop: gRPC complains about each process that the event loop starts.
+        ended = await asyncio.to_thread(
+            subprocess.run, self.words, input=message.value or b"", stdout=PIPE, check=False
+        )
+        if ended.returncode:
+            if is_ending.is_set():
+                await message.release()  # Ctrl-C has ended the command, too: the message has not failed
+            else:
+                await message.retry(error=f"{self.words[0]} ended with status {ended.returncode}")
+            return "failed"
+        printed = ended.stdout.removesuffix(b"\n")
+        if self.replies is not None and header(message, REPLY_TO):
+            await self.replies.reply(message, printed)
+        key = self._processed_key(message)
+        if self.replies is None and ended.stdout:
+            headers = [(PIPED_BY, self.group.encode())]
+            records = [NewRecord(line, message.key, headers) for line in printed.split(b"\n")]
+            is_first = await message.ack_and_publish(records, processed_key=key) is not None
+        else:
+            is_first = await message.ack(processed_key=key)
+        return "done" if is_first else "processed before"
+
+    def _processed_key(self, message: QueueMessage) -> bytes:
+        if not self.source:
+            return b""
+        return (message.key if self.source == "key" else header(message, self.source.removeprefix("header:"))) or b""
+
+
+@client_command
+async def processed(
+    target: Target,
+    name: TopicArgument,
+    group: GroupArgument,
+    keys: Annotated[list[str], typer.Argument(metavar="KEY", help="What the work is known by.")],
+    as_json: JsonOption = False,
+) -> None:
+    """Tell which work a group remembers as done, by the keys that it was acknowledged with. Exit code 1 where one of
+    them is not known (any more)."""
+    async with target.client() as client:
+        found = await client.queues.find_processed(name, group, [bytes_of(key) for key in keys])
+    known = [entry.key.decode(errors="surrogateescape") for entry in found]
+    if as_json:
+        output.show_json([_processed_document(entry) for entry in found])
+    elif found:
+        rows = (
+            (key, entry.partition, entry.offset, datetime.fromtimestamp(entry.processed_at_ms / 1000, UTC))
+            for key, entry in zip(known, found, strict=True)
+        )
+        output.show(output.table("", ("key", "#partition", "#offset", "processed at"), rows))
+    if missing := sorted(set(keys) - set(known)):
+        raise CommandError(f"not known to be processed: {', '.join(missing)}", code=ExitCode.FAILED)
+
+
+def _processed_document(one: ProcessedKey) -> dict[str, object]:
+    document = asdict(one)
+    del document["key"]
+    return {**bytes_field("key", one.key), **document}

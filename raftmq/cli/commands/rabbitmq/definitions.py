@@ -1,0 +1,181 @@
+"""Reads the definitions that ``rabbitmqctl export_definitions`` and the management UI write, of all virtual hosts or of
+one, as shells and editors leave them."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+from pydantic import BaseModel, BeforeValidator, Field, ValidationError, model_validator
+
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.input import lines
+from raftmq.cli.input.line_splitter import RowError, text_of
+
+EXPORT = "'rabbitmqctl export_definitions FILE' writes the file that is needed"
+_BEGIN = re.compile(r"^[\s\ufeff]*?(?=\{\s*(?:[\"}]|$)|\[\s*[{\]])", re.MULTILINE)
+"""Of JSON. Before it may stand what rabbitmqctl and Erlang say."""
+_ERLANG_TERM = b"\x83"
+_CONSOLE_CODE_PAGES = ("cp437", "cp850", "cp1252")
+
+
+def _as_table(value: Any) -> Any:
+    """Erlang writes some tables as lists of pairs, and an empty one as an empty list."""
+    is_pairs = isinstance(value, list) and all(
+        isinstance(pair, list) and len(pair) == 2 and isinstance(pair[0], str) for pair in value
+    )
+    return dict(value) if is_pairs else {} if value is None else value
+
+
+Table = Annotated[dict[str, Any], BeforeValidator(_as_table)]
+
+
+class Placed(BaseModel):
+    vhost: str | None = None
+    """None: the file is of one virtual host."""
+
+
+class Thing(Placed):
+    """A queue or an exchange."""
+
+    name: str
+    type: str = ""
+    durable: bool = True
+    auto_delete: bool = False
+    internal: bool = False
+    arguments: Table = {}
+
+
+class Bound(Placed):
+    source: str
+    destination: str
+    destination_type: Literal["queue", "exchange"]
+    routing_key: str = ""
+    arguments: Table = {}
+
+    def __str__(self) -> str:
+        return f"{self.source} -> {self.destination}{f' ({self.routing_key})' if self.routing_key else ''}"
+
+
+class Policy(Placed):
+    name: str
+    pattern: str
+    apply_to: str = Field("all", alias="apply-to")
+    priority: int = 0
+    definition: Table
+
+
+class Parameter(Placed):
+    """A shovel, an upstream of a federation, limits."""
+
+    component: str
+    name: str
+
+
+class Named(BaseModel):
+    name: str
+
+
+class Permission(Placed):
+    user: str
+
+
+class Definitions(BaseModel):
+    queues: list[Thing] = []
+    exchanges: list[Thing] = []
+    bindings: list[Bound] = []
+    policies: list[Policy] = []
+    operator_policies: list[Policy] = []
+    parameters: list[Parameter] = []
+    global_parameters: list[Named] = []
+    users: list[Named] = []
+    permissions: list[Permission] = []
+    topic_permissions: list[Permission] = []
+    vhosts: list[Named] = []
+
+    @model_validator(mode="before")
+    @classmethod
+    def _with_operator_policies(cls, document: dict[str, Any]) -> dict[str, Any]:
+        """They stand among the parameters."""
+        if not isinstance(parameters := document.get("parameters"), list):
+            return document
+        policies, others = [], []
+        for one in parameters:
+            if isinstance(one, dict) and one.get("component") == "operator_policy":
+                value = _as_table(one.get("value"))
+                policies.append(one | value if isinstance(value, dict) else one)
+            else:
+                others.append(one)
+        return document | {"parameters": others, "operator_policies": policies}
+
+    @property
+    def used_vhosts(self) -> list[str]:
+        """Those that have queues or exchanges."""
+        return sorted({thing.vhost for thing in (*self.queues, *self.exchanges) if thing.vhost is not None})
+
+
+def read(file: Path, encoding: str | None = None) -> Definitions:
+    """`file` "-": standard input. Raises CommandError."""
+    try:
+        with nullcontext(sys.stdin.buffer) if file == lines.STDIN else file.open("rb") as opened:
+            return parse(b"".join(lines.chunks(opened.read, unpacks=True)), encoding)
+    except (*lines.Unreadable, RowError) as error:
+        said = getattr(error, "strerror", None) or error
+        raise CommandError(f"{file}: {said}", hint=EXPORT, code=ExitCode.USAGE) from None
+
+
+def parse(data: bytes, encoding: str | None = None) -> Definitions:
+    """Raises RowError."""
+    document = _document(_text(data, encoding))
+    if not isinstance(document, dict) or not document.keys() & Definitions.model_fields.keys():
+        raise RowError("this is JSON, but no definitions: it is no object with queues, exchanges or bindings")
+    try:
+        json.dumps(document, ensure_ascii=False).encode()
+        return Definitions.model_validate(document)
+    except UnicodeEncodeError as error:
+        raise RowError(f"{error.object[error.start]!r} is half of a character") from None
+    except ValidationError as error:
+        first = error.errors()[0]
+        place = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
+        raise RowError(f"{place[1:]}: {first['msg']}") from None
+
+
+def _text(data: bytes, encoding: str | None) -> str:
+    if data.startswith(_ERLANG_TERM):
+        raise RowError("this is in Erlang's own format: export it with --format json")
+    codec = encoding or json.detect_encoding(data)
+    try:
+        text = text_of(data) if codec == "utf-8" else data.decode(codec)
+    except UnicodeError as error:
+        raise RowError(f"this is no {codec.upper()}: {error}") from None
+    if encoding is None and codec != "utf-8" and (found := re.search(r"[^\0-\x7f\ufeff]+", text)):
+        for page in _CONSOLE_CODE_PAGES:
+            with suppress(UnicodeError):
+                text.lstrip("\ufeff").encode(page).decode()
+                raise RowError(
+                    f"{found[0]!r} seems to be {found[0].encode(page).decode()!r}, garbled by '>' of PowerShell: let "
+                    f"rabbitmqctl write the file itself. With --encoding {codec} it is taken as it is"
+                )
+    return text
+
+
+def _document(text: str) -> Any:
+    begin = _BEGIN.search(text)
+    if begin is None:
+        first = text.strip().partition("\n")[0].strip()
+        raise RowError(f"there is no JSON in it; it begins with {first[:120]!r}" if first else "it is empty")
+    try:
+        document, end = json.JSONDecoder().raw_decode(text, begin.end())
+    except json.JSONDecodeError as error:
+        if not text[error.pos :].strip() or error.msg.startswith("Unterminated"):
+            raise RowError("it ends in the middle of the JSON: it was cut short") from None
+        raise RowError(f"line {error.lineno}, column {error.colno}: no JSON: {error.msg}") from None
+    except (ValueError, RecursionError) as error:
+        raise RowError(f"this is no JSON that RabbitMQ writes: {error}") from None
+    if _BEGIN.search(text[end:]):
+        raise RowError("it has more than one JSON document: give each a file of its own")
+    return document

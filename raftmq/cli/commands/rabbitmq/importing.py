@@ -1,0 +1,192 @@
+"""Makes what a plan has and the cluster lacks. Nothing is removed, so an import may be repeated, whole or after a part.
+
+What is there already stays. It is compared as the AMQP port compares declarations; where it differs, it is another
+thing than the file means, and gets no bindings.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, cast
+
+from raftmq.cli.commands.rabbitmq.plan import LOOSE, Exchange, Plan, Queue, Remarks
+from raftmq.cli.commands.rabbitmq.policies import ALTERNATE
+from raftmq.client import Client
+from raftmq.client.admin import NewTopic
+from raftmq.client.exchanges import ExchangeDescription, ExchangeKindName
+from raftmq.common.health.types import TopicDescription
+from raftmq.core.metadata.exchanges import Binding, BindingHeader
+from raftmq.errors import Outcome, RaftmqError
+from raftmq.protocols.amqp.declarations import (
+    GROUP,
+    MESSAGE_BYTES_MAX,
+    Declared,
+    expect_same,
+    from_label,
+    group_settings,
+)
+from raftmq.protocols.amqp.errors import Refusal
+from raftmq.settings import QueueSettings
+
+AT_ONCE = 64
+"""Changes under way: the controller writes them together."""
+TOPICS_MS = 120_000
+KINDS = ("queues", "exchanges", "bindings")
+Change = Callable[[], Awaitable[object]]
+
+
+@dataclass
+class Imported:
+    """Counts are by `KINDS`."""
+
+    made: Counter[str] = field(default_factory=Counter)
+    altered: Counter[str] = field(default_factory=Counter)
+    """They were there, and have got the settings of their policies."""
+    present: Counter[str] = field(default_factory=Counter)
+    conflicts: Remarks = field(default_factory=Remarks)
+
+
+async def carry_out(client: Client, plan: Plan, *, dry_run: bool) -> Imported:
+    """Adds to what the plan has left out. Raises RaftmqError."""
+    return await _Import(client, plan, dry_run).run()
+
+
+class _Import:
+    def __init__(self, client: Client, plan: Plan, dry_run: bool) -> None:
+        self._client = client
+        self._plan = plan
+        self._dry_run = dry_run
+        self._outcome = Imported()
+        self._different: set[tuple[str, str]] = set()
+        """Kind and name."""
+
+    async def run(self) -> Imported:
+        present = {exchange.name: exchange for exchange in await self._client.exchanges.list()}
+        # Queues first: a cluster that has no room for them, or is too old, refuses before anything leads anywhere.
+        await self._queues()
+        await self._exchanges(present)
+        await self._bindings(present)
+        return self._outcome
+
+    async def _do(self, changes: list[Change]) -> None:
+        for first in range(0, 0 if self._dry_run else len(changes), AT_ONCE):
+            some = (change() for change in changes[first : first + AT_ONCE])
+            for result in await asyncio.gather(*some, return_exceptions=True):
+                if isinstance(result, BaseException):
+                    raise result
+
+    def _agrees(self, kind: str, key: str, present: Declared, wanted: Declared) -> bool:
+        try:
+            expect_same(present, wanted)
+        except Refusal as refusal:
+            self._outcome.conflicts.add(kind, str(refusal).partition(" - ")[2], wanted.name)
+            self._different.add((kind, key))
+            return False
+        return True
+
+    async def _queues(self) -> None:
+        client, outcome = self._client, self._outcome
+        topics = {topic.name: topic for topic in await client.admin.list_topics()}
+        groups = {group.topic: group.settings for group in await client.queues.list_groups() if group.group == GROUP}
+        new: list[NewTopic] = []
+        changes: list[Change] = []
+        for key, queue in self._plan.queues.items():
+            if (topic := topics.get(key)) is None:
+                new.append(_new_topic(key, queue))
+            elif self._agrees("queues", key, from_label(topic.amqp_settings) or Declared(key), queue.declared):
+                lacking = self._policies(topic, groups.get(key), queue)
+                (outcome.altered if lacking else outcome.present)["queues"] += 1
+                changes += lacking
+        await self._create(new)
+        outcome.made["queues"] = len(new)
+        await self._do(changes)
+
+    async def _create(self, topics: list[NewTopic]) -> None:
+        """On a busy cluster some have no leader in time. They are made all the same, and the next call tells of the
+        others."""
+        while topics:
+            try:
+                await self._client.admin.create_topics(
+                    topics, exist_ok=True, validate_only=self._dry_run, timeout_ms=TOPICS_MS
+                )
+                return
+            except RaftmqError as error:
+                if error.outcome is not Outcome.APPLIED or "topic" not in error.metadata:
+                    raise
+                topics = topics[[topic.name for topic in topics].index(error.metadata["topic"]) + 1 :]
+
+    def _policies(self, topic: TopicDescription, settings: QueueSettings | None, queue: Queue) -> list[Change]:
+        """What a queue that is there lacks of its policies: a program may have declared it first."""
+        if queue.governed == queue.declared:
+            return []
+        if settings is None or not topic.amqp_settings:  # a policy would remove what others keep there
+            self._plan.left_out.add("policies", "a topic of this name was not made as a queue", f"for {topic.name}")
+            return []
+        changes: list[Change] = []
+        wanted: dict[str, Any] = queue.by_policy
+        if replace(settings, **wanted) != settings:
+            changes.append(partial(self._client.queues.alter_group, topic.name, GROUP, **wanted))
+        if queue.unused_ms not in (topic.unused_ms, queue.declared.arguments.get("x-expires", 0)):
+            changes.append(partial(self._client.admin.alter_topic, topic.name, unused_ms=queue.unused_ms))
+        return changes
+
+    async def _exchanges(self, present: dict[str, ExchangeDescription]) -> None:
+        changes: dict[str, Change] = {}
+        for key, exchange in self._plan.exchanges.items():
+            if key in present:
+                self._compare(present[key], exchange)
+                continue
+            if exchange.alternate in changes:
+                await self._do([*changes.values()])
+                changes.clear()
+            kind = cast(ExchangeKindName, exchange.declared.kind.name.lower())
+            changes[key] = partial(
+                self._client.exchanges.declare, key, kind, alternate=exchange.alternate, label=exchange.declared.label
+            )
+            self._outcome.made["exchanges"] += 1
+        await self._do([*changes.values()])
+
+    def _compare(self, present: ExchangeDescription, wanted: Exchange) -> None:
+        known = from_label(present.label) or replace(wanted.declared, type=present.kind)
+        if self._agrees("exchanges", present.name, known, wanted.declared):
+            self._outcome.present["exchanges"] += 1
+            is_named = bool(present.label) and ALTERNATE in known.arguments
+            if wanted.alternate not in ("", present.alternate) and not is_named:
+                why = "an exchange that is there keeps the one that it has: delete the exchange, and import again"
+                self._plan.left_out.add("alternates", why, f"{wanted.alternate} for {wanted.declared.name}")
+
+    async def _bindings(self, present: dict[str, ExchangeDescription]) -> None:
+        known = {
+            (name, Binding(
+                one.topic, one.exchange, one.routing_key, tuple(BindingHeader(*header) for header in one.headers),
+                one.match == "any", one.label,
+            ))
+            for name, exchange in present.items() for one in exchange.bindings
+        }  # fmt: skip
+        changes: list[Change] = []
+        for (source, binding), bound in self._plan.bindings.items():
+            if self._different & {("exchanges", source), ("exchanges", binding.exchange), ("queues", binding.topic)}:
+                self._plan.left_out.add("bindings", LOOSE, str(bound))
+            elif (source, binding) in known:
+                self._outcome.present["bindings"] += 1
+            else:
+                changes.append(partial(self._bind, source, binding))
+        self._outcome.made["bindings"] = len(changes)
+        await self._do(changes)
+
+    async def _bind(self, source: str, binding: Binding) -> None:
+        await self._client.exchanges.bind(
+            source, topic=binding.topic, to_exchange=binding.exchange, routing_key=binding.routing_key,
+            headers=binding.headers, match="any" if binding.any else "all", label=binding.label, brief=True,
+        )  # fmt: skip
+
+
+def _new_topic(key: str, queue: Queue) -> NewTopic:
+    settings: dict[str, Any] = {"max_batch_bytes": MESSAGE_BYTES_MAX, "amqp_settings": queue.declared.label}
+    if queue.unused_ms:
+        settings["unused_ms"] = queue.unused_ms
+    return NewTopic(key, partitions=1, settings=settings, queue_groups={GROUP: group_settings(queue.governed)})

@@ -1,0 +1,281 @@
+"""What the definitions of one virtual host are in raftmq's terms. Pure.
+
+Queues, exchanges and bindings are what the AMQP port makes of the same declarations, so that programs may declare them
+again. Policies only change settings: an argument that a program does not send would make its declaration differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, TypeVar
+
+from raftmq.cli.commands.rabbitmq.definitions import Bound, Definitions, Placed, Policy, Thing
+from raftmq.cli.commands.rabbitmq.policies import ALTERNATE, EXCHANGE, OF_QUEUES, Policies, with_policy
+from raftmq.common.frozen import frozen
+from raftmq.core.metadata.exchanges import Binding, ExchangeRecord, check_binding
+from raftmq.errors import InvalidArgument
+from raftmq.protocols.amqp import declarations
+from raftmq.protocols.amqp.declarations import BUILT_IN, WITHOUT_EFFECT, Declared, group_settings, own_name
+from raftmq.protocols.amqp.errors import Refusal
+from raftmq.protocols.amqp.fields import SHORT_BYTES_MAX
+
+P = TypeVar("P", bound=Placed)
+
+TEMPORARY = "temporary: programs declare them when they connect"
+NOT_NEEDED = "about where and how RabbitMQ keeps a queue; here all are replicated, on disk"
+UNKNOWN = "raftmq does not support them, and refuses programs that declare with them"
+NO_EQUAL = "raftmq has nothing that means the same"
+LOOSE = "one of their ends is left out, or is not in the file"
+_DEAD_EXCHANGE, _DEAD_KEY = "x-dead-letter-exchange", "x-dead-letter-routing-key"
+_VOID = "undefined"
+"""How RabbitMQ exports a header of a binding that has no value."""
+
+
+class Remarks(dict[tuple[str, str], dict[str, None]]):
+    """Names, by what they are and by what there is to say of them."""
+
+    def add(self, what: str, why: str, *names: str) -> None:
+        if names:
+            self.setdefault((what, why), {}).update(dict.fromkeys(names))
+
+
+@frozen
+class Queue:
+    declared: Declared
+    governed: Declared
+    """With what policies add."""
+
+    @property
+    def unused_ms(self) -> int:
+        return int(self.governed.arguments.get("x-expires", 0))
+
+    @property
+    def by_policy(self) -> dict[str, Any]:
+        """The settings of its group that policies change."""
+        own = asdict(group_settings(self.declared))
+        return {name: value for name, value in asdict(group_settings(self.governed)).items() if value != own[name]}
+
+
+@frozen
+class Exchange:
+    declared: Declared
+    alternate: str = ""
+    """Stands before it in the plan."""
+
+
+@dataclass
+class Plan:
+    """All names are raftmq's."""
+
+    queues: dict[str, Queue] = field(default_factory=dict)
+    exchanges: dict[str, Exchange] = field(default_factory=dict)
+    bindings: dict[tuple[str, Binding], Bound] = field(default_factory=dict)
+    """By their exchange, and what they are there."""
+    left_out: Remarks = field(default_factory=Remarks)
+    changed: Remarks = field(default_factory=Remarks)
+    """What is imported, but may mean something else here."""
+
+
+def plan_of(definitions: Definitions, vhost: str) -> Plan:
+    return _Planner(definitions, vhost).plan()
+
+
+class _Planner:
+    def __init__(self, definitions: Definitions, vhost: str) -> None:
+        self._definitions = definitions
+        self._vhost = vhost
+        self._plan = Plan()
+        self._leave_out = self._plan.left_out.add
+        self._policies = [
+            Policies(self._here(policies), self._unreadable)
+            for policies in (definitions.policies, definitions.operator_policies)
+        ]
+        self._exchanges = {name: Declared(name, type=kind) for name, kind in BUILT_IN.items()}
+        """All that may be needed."""
+
+    def _here(self, things: Iterable[P]) -> list[P]:
+        return [thing for thing in things if thing.vhost in (None, self._vhost)]
+
+    def _unreadable(self, policy: Policy, why: str) -> None:
+        self._leave_out("policies", f"the pattern {policy.pattern} cannot be read: {why}", policy.name)
+
+    def plan(self) -> Plan:
+        definitions = self._definitions
+        for queue in self._here(definitions.queues):
+            self._queue(queue)
+        for exchange in self._here(definitions.exchanges):
+            self._exchange(exchange)
+        for key, declared in self._exchanges.items():
+            if key not in BUILT_IN or self._alternate(declared):
+                self._place(key)
+        for bound in self._here(definitions.bindings):
+            self._binding(bound)
+        self._others()
+        return self._plan
+
+    def _others(self) -> None:
+        definitions, leave_out = self._definitions, self._leave_out
+        unused = (policy.name for policies in self._policies for policy in policies.unused)
+        leave_out("policies", "they hold for nothing that is imported", *unused)
+        users = (user.name for user in definitions.users)
+        leave_out("users", "their passwords are not in the file: 'raftmq user add'", *users)
+        allowed = (one.user for one in self._here((*definitions.permissions, *definitions.topic_permissions)))
+        leave_out("permissions", "rules go by names and prefixes here: 'raftmq acl allow'", *allowed)
+        for parameter in self._here(definitions.parameters):
+            why = "'raftmq rabbitmq move --follow' takes from a queue" if parameter.component == "shovel" else NO_EQUAL
+            leave_out(f"{parameter.component} parameters", why, parameter.name)
+        own = (one.name for one in definitions.global_parameters if one.name != "internal_cluster_id")
+        leave_out("global parameters", NO_EQUAL, *own)
+        others = {*definitions.used_vhosts, *(vhost.name for vhost in definitions.vhosts)} - {self._vhost}
+        leave_out("virtual hosts", "a cluster has one; --vhost chooses it", *sorted(others))
+
+    def _is_new(self, thing: Thing, what: str, known: Mapping[str, object]) -> bool:
+        if not 0 < len(thing.name.encode()) <= SHORT_BYTES_MAX:
+            self._leave_out(what, f"a name has 1 to {SHORT_BYTES_MAX} bytes", thing.name)
+        elif thing.name.startswith("amq."):
+            self._leave_out(what, "names that begin with amq. are the broker's own", thing.name)
+        elif own_name(thing.name) in known:
+            self._leave_out(what, "another one in the file has the same name here", thing.name)
+        else:
+            return True
+        return False
+
+    # -- queues ------------------------------------------------------------------------------------------------------
+
+    def _queue(self, queue: Thing) -> None:
+        kind = queue.arguments.get("x-queue-type")
+        kind = kind if kind not in (None, _VOID) else queue.type or "classic"
+        if not queue.durable or queue.auto_delete:
+            self._leave_out("queues", TEMPORARY, queue.name)
+        elif kind == "stream":
+            self._leave_out("streams", "here they are topics, read by consumers: 'raftmq topic create'", queue.name)
+        elif kind not in ("classic", "quorum"):
+            self._leave_out("queues", f"there is no type {kind}", queue.name)
+        elif self._is_new(queue, "queues", self._plan.queues):
+            arguments = {name: value for name, value in queue.arguments.items() if name != "x-queue-type"}
+            if kind == "quorum" or queue.arguments.get("x-queue-type") == kind:
+                arguments["x-queue-type"] = kind
+            declared = self._declared(queue.name, self._supported(arguments, "arguments", queue.name))
+            governed = dict(declared.arguments)
+            for policies in self._policies:
+                if (policy := policies.of(queue.name, kind)) is not None:
+                    governed = with_policy(governed, self._given(policy), kind)
+            self._plan.queues[own_name(queue.name)] = Queue(declared, self._declared(queue.name, governed))
+
+    def _declared(self, name: str, arguments: Mapping[str, Any]) -> Declared:
+        usable = {key: value for key, value in arguments.items() if key != _DEAD_KEY or _DEAD_EXCHANGE in arguments}
+        if len(usable) < len(arguments):
+            self._leave_out("arguments", "there is no exchange for it", f"{_DEAD_KEY} of {name}")
+        return declarations.declared_queue(name, True, False, False, usable)
+
+    def _supported(self, arguments: Mapping[str, Any], what: str, of: str) -> dict[str, Any]:
+        """Those that the port takes. `what`: "arguments", or keys of a policy."""
+        found, is_policy = {}, what != "arguments"
+        for name, value in arguments.items():
+            value = int(value) if isinstance(value, float) and value.is_integer() else value  # as some tools write them
+            shown = f"{name.removeprefix('x-') if is_policy else name}={value!r} of {of}"
+            if (name, value) == ("x-overflow", "reject-publish-dlx"):  # without it the oldest would be dropped
+                self._plan.changed.add(what, "taken as reject-publish: what is refused is no dead letter", shown)
+                value = "reject-publish"
+            try:
+                taken = declarations.declared_queue(of, True, False, False, {_DEAD_EXCHANGE: "", name: value})
+            except Refusal:
+                self._leave_out(what, NO_EQUAL if is_policy else UNKNOWN, shown)
+                continue
+            if name in taken.arguments:
+                found[name] = value
+            else:
+                self._leave_out(what, NOT_NEEDED if name in WITHOUT_EFFECT else NO_EQUAL, shown)
+        return found
+
+    def _given(self, policy: Policy) -> dict[str, Any]:
+        """The arguments that a policy gives to queues."""
+        given = {}
+        for key, value in policy.definition.items():
+            if (name := f"x-{key}") in OF_QUEUES:
+                given[name] = value
+            elif key != ALTERNATE:
+                why = NOT_NEEDED if name in WITHOUT_EFFECT or key.startswith("ha-") else NO_EQUAL
+                self._leave_out("keys of policies", why, f"{key}={value!r} of {policy.name}")
+        return self._supported(given, "keys of policies", policy.name)
+
+    # -- exchanges ---------------------------------------------------------------------------------------------------
+
+    def _exchange(self, exchange: Thing) -> None:
+        if exchange.name in BUILT_IN or not exchange.name:
+            return
+        if not exchange.durable:
+            self._leave_out("exchanges", TEMPORARY, exchange.name)
+        elif self._is_new(exchange, "exchanges", self._exchanges):
+            arguments = {name: value for name, value in exchange.arguments.items() if _is_of_exchanges(name, value)}
+            try:
+                self._exchanges[own_name(exchange.name)] = declarations.declared_exchange(
+                    exchange.name, exchange.type, True, exchange.auto_delete, exchange.internal, arguments
+                )
+            except Refusal as refusal:
+                self._leave_out("exchanges", str(refusal).partition(" - ")[2], exchange.name)
+                return
+            for name, value in exchange.arguments.items():
+                if name not in arguments:
+                    why = UNKNOWN if name.startswith("x-") else NO_EQUAL
+                    self._leave_out("arguments", why, f"{name}={value!r} of {exchange.name}")
+
+    def _alternate(self, exchange: Declared) -> str:
+        """As its argument or its policy says."""
+        policy = self._policies[0].of(exchange.name, EXCHANGE)
+        given = {} if policy is None else policy.definition
+        for key, value in given.items():
+            if key.startswith("federation-") and policy is not None:
+                self._leave_out("keys of policies", NO_EQUAL, f"{key}={value!r} of {policy.name}")
+        return own_name(str(exchange.arguments.get(ALTERNATE, given.get(ALTERNATE, ""))))
+
+    def _place(self, key: str) -> None:
+        """Add an exchange to the plan, behind its alternate and behind that one's."""
+        planned, chain = self._plan.exchanges, {}
+        while key in self._exchanges and key not in planned and key not in chain:
+            chain[key] = self._alternate(self._exchanges[key])
+            key = chain[key]
+        for key, alternate in reversed(chain.items()):
+            exchange = Exchange(self._exchanges[key])
+            if alternate in planned:
+                exchange = replace(exchange, alternate=alternate)
+            elif alternate not in ("", key) and ALTERNATE not in exchange.declared.arguments:
+                # The port would follow an argument later, by the label.
+                why = "the alternate is not imported, or leads back"
+                self._leave_out("keys of policies", why, f"{ALTERNATE}={alternate} for {exchange.declared.name}")
+            planned[key] = exchange
+
+    # -- bindings ----------------------------------------------------------------------------------------------------
+
+    def _binding(self, bound: Bound) -> None:
+        source, to = own_name(bound.source), own_name(bound.destination)
+        if not source:
+            return  # every queue is bound to the exchange without a name
+        to_queue = bound.destination_type == "queue"
+        if source not in self._exchanges or to not in (self._plan.queues if to_queue else self._exchanges):
+            self._leave_out("bindings", LOOSE, str(bound))
+            return
+        kind = self._exchanges[source].kind
+        arguments = {name: None if value == _VOID else value for name, value in bound.arguments.items()}
+        topic, exchange = (to, "") if to_queue else ("", to)
+        try:
+            binding = declarations.binding_of(kind, bound.routing_key, arguments, topic=topic, exchange=exchange)
+            check_binding(ExchangeRecord(source, kind), binding)
+        except (Refusal, InvalidArgument, OverflowError) as error:
+            self._leave_out("bindings", str(error), str(bound))
+            return
+        if arguments != bound.arguments:
+            why = f'"{_VOID}" is taken for a header of any value, which RabbitMQ exports so'
+            self._plan.changed.add("bindings", why, str(bound))
+        self._place(source)
+        self._place(exchange)
+        self._plan.bindings[source, binding] = bound
+
+
+def _is_of_exchanges(name: str, value: Any) -> bool:
+    """Whether an argument means something to the port."""
+    try:
+        return bool(declarations.declared_exchange("", "direct", True, False, False, {name: value}).arguments)
+    except Refusal:
+        return False

@@ -1,0 +1,78 @@
+"""RabbitMQ's policies: which one holds for a queue or an exchange, and what it makes of their arguments. Pure.
+
+Of the policies that fit, only the one of the highest priority holds, and beside it one of the operator's. One that has
+a key which a type of queue does not know fits no queue of that type, whatever its other keys are.
+"""
+
+from __future__ import annotations
+
+import re
+import warnings
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from raftmq.cli.commands.rabbitmq.definitions import Policy
+
+EXCHANGE = "exchange"
+"""Beside "classic" and "quorum": what a policy may hold for."""
+LIMITS = ("x-message-ttl", "x-expires", "x-max-length", "x-max-length-bytes", "x-delivery-limit")
+"""Of several, the lowest counts."""
+OF_QUEUES = (*LIMITS, "x-overflow", "x-dead-letter-exchange", "x-dead-letter-routing-key")
+"""The arguments that a policy can give, which spells them without ``x-``."""
+ALTERNATE = "alternate-exchange"
+_APPLIES_TO = {
+    EXCHANGE: ("all", "exchanges"),
+    "classic": ("all", "queues", "classic_queues"),
+    "quorum": ("all", "queues", "quorum_queues"),
+}
+_OF_STREAMS = ("max-age", "stream-max-segment-size-bytes", "initial-cluster-size")
+_UNKNOWN_TO = {
+    EXCHANGE: (),
+    "classic": (
+        "delivery-limit", "dead-letter-strategy", "max-in-memory-length", "max-in-memory-bytes", "target-group-size",
+        *_OF_STREAMS,
+    ),
+    "quorum": (
+        "ha-mode", "ha-params", "ha-sync-mode", "ha-promote-on-shutdown", "ha-promote-on-failure", "queue-mode",
+        "queue-master-locator", *_OF_STREAMS,
+    ),
+}  # fmt: skip
+
+
+class Policies:
+    """`unreadable` is called with each policy whose pattern means something else in Python, or nothing, and why."""
+
+    def __init__(self, policies: Iterable[Policy], unreadable: Callable[[Policy, str], None]) -> None:
+        self._ranked: list[tuple[re.Pattern[str], Policy]] = []
+        for policy in sorted(policies, key=lambda policy: (-policy.priority, policy.name)):
+            try:
+                with warnings.catch_warnings(action="error"):  # as for [[:digit:]], which would fit other names
+                    self._ranked.append((re.compile(policy.pattern, re.ASCII), policy))
+            except (re.error, Warning, OverflowError, RecursionError, ValueError) as error:
+                unreadable(policy, str(error))
+        self._used: set[str] = set()
+
+    def of(self, name: str, kind: str) -> Policy | None:
+        for pattern, policy in self._ranked:
+            fits = policy.apply_to in _APPLIES_TO[kind] and policy.definition.keys().isdisjoint(_UNKNOWN_TO[kind])
+            if fits and pattern.search(name):
+                self._used.add(policy.name)
+                return policy
+        return None
+
+    @property
+    def unused(self) -> list[Policy]:
+        """Those that `of` has never returned."""
+        return [policy for _, policy in self._ranked if policy.name not in self._used]
+
+
+def with_policy(arguments: Mapping[str, Any], given: Mapping[str, Any], kind: str) -> dict[str, Any]:
+    """What holds for a queue with `arguments`, to which a policy has `given` others. Its own count first, but for
+    limits, and for the overflow of quorum queues."""
+    merged = {**given, **arguments}
+    for name in given.keys() & arguments.keys():
+        if name in LIMITS:  # below 0: no limit
+            merged[name] = min(given[name], arguments[name], key=lambda limit: (limit < 0, limit))
+        elif (name, kind) == ("x-overflow", "quorum"):
+            merged[name] = given[name]
+    return merged

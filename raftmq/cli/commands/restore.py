@@ -1,0 +1,156 @@
+"""``raftmq restore`` makes the data directories for the nodes of a new cluster from a backup."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from rich.markup import escape
+
+from raftmq.cli import output
+from raftmq.cli.commands.backup import missing_lines, refusals, transaction_lines, transactions_document, when
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
+from raftmq.cli.times import span
+from raftmq.common.ids import NodeId
+from raftmq.config import ClusterConfig, load
+
+if TYPE_CHECKING:
+    from raftmq.node.backup.contents import Backup
+    from raftmq.node.backup.planning import Plan
+    from raftmq.node.backup.restoring import Restored
+
+
+@edge()
+def restore(
+    backup: Annotated[Path, typer.Argument(metavar="BACKUP", help="What 'raftmq backup' wrote.", show_default=False)],
+    node: Annotated[
+        int | None,
+        typer.Option("--node", min=1, metavar="ID", help="Only this node: the one of this host.", show_default=False),
+    ] = None,
+    restore_id: Annotated[
+        str,
+        typer.Option(
+            "--restore-id",
+            metavar="ID",
+            help="What the first host printed, on all others: their nodes are one cluster.",
+            show_default=False,
+        ),
+    ] = "",
+    config: ConfigOption = DEFAULT_CONFIG,
+    as_json: JsonOption = False,
+) -> None:
+    """Make the data directories of a new cluster out of a backup. No node needs to run, and none is asked.
+
+    The nodes are those of cluster.yml, in other numbers and at other addresses than before if need be. Nothing is
+    overwritten: their directories must be empty, or not there yet.
+    """
+    cluster = load(config)
+    with refusals(), output.notices.status(escape(f"reading {backup}")) as status:
+        # Imported here: the other commands start sooner without the storage.
+        from raftmq.node.backup.contents import open_backup
+        from raftmq.node.backup.restoring import (
+            check_restore_id,
+            check_vacant,
+            new_restore_id,
+            plan_restore,
+            restore_node,
+        )
+
+        nodes = _nodes(cluster, node)
+        if restore_id:
+            check_restore_id(restore_id, datetime.now(UTC))
+        for node_id in nodes:
+            check_vacant(cluster.node(node_id).data_directory)
+        opened = open_backup(backup)
+        used_id = restore_id or new_restore_id()
+        plan = plan_restore(opened, cluster, used_id)
+        done: list[Restored] = []
+        for node_id in nodes:
+            written = 0
+
+            def progress(count: int, node_id: NodeId = node_id) -> None:
+                nonlocal written
+                written += count
+                status.update(f"node {node_id}: {output.size(written)} written")
+
+            done.append(restore_node(opened, plan, node_id, cluster.node(node_id).data_directory, progress))
+    if as_json:
+        output.show_json(_document(opened, plan, used_id, done))
+    else:
+        for line in transaction_lines(plan.transactions):
+            output.notice(line)
+        _show(opened, done)
+        if not restore_id:
+            _show_other_nodes(cluster, used_id, done, backup)
+
+
+def _nodes(cluster: ClusterConfig, node: int | None) -> list[NodeId]:
+    """Return the nodes to restore on this host. Raises ConfigError, CommandError."""
+    if node is not None:
+        return [cluster.node(node).node_id]
+    if len({entry.host for entry in cluster.nodes}) > 1:
+        raise CommandError(
+            "the nodes of this cluster have hosts of their own: name the one of this host with --node",
+            code=ExitCode.USAGE,
+        )
+    return [NodeId(entry.id) for entry in cluster.nodes]
+
+
+def _show(backup: Backup, done: list[Restored]) -> None:
+    for node in done:
+        output.console.print(
+            f"node {node.node}: {output.plural(node.partitions, 'partition')}, {output.size(node.bytes)}, "
+            f"in {node.directory}",
+            markup=False,
+            soft_wrap=True,
+        )
+    for topic in backup.left_out:
+        output.notice(f"topic {topic.name} is left out: it was made while the backup was")
+    for line in missing_lines(backup.missing):
+        output.notice(f"{line}. Restored without records")
+    for line in _retained(backup):
+        output.notice(line)
+    output.console.print(f"restored as of {when(backup.manifest.began_ms)}", markup=False)
+
+
+def _retained(backup: Backup) -> Iterator[str]:
+    """Say how long records stay that a topic would have removed by now."""
+    topics: dict[int, list[str]] = {}
+    for topic in sorted({held.topic.name: held.topic for held in backup.partitions}.values(), key=lambda one: one.name):
+        if topic.settings.deletes and topic.settings.retention_ms:
+            topics.setdefault(topic.settings.retention_ms, []).append(topic.name)
+    for age_ms, names in sorted(topics.items()):
+        keeps = f"topic {names[0]} keeps" if len(names) == 1 else f"topics {', '.join(names)} keep"
+        yield (
+            f"{keeps} what is restored for {span(age_ms)} from now on, which is the retention set there; "
+            "'raftmq topic alter NAME retention=0' keeps it for ever"
+        )
+
+
+def _show_other_nodes(cluster: ClusterConfig, restore_id: str, done: list[Restored], path: Path) -> None:
+    """Print the command that restores the other nodes, for the hosts of these nodes."""
+    others = sorted({entry.id for entry in cluster.nodes} - {restored.node for restored in done})
+    if others:
+        which = ", ".join(map(str, others))
+        output.notice(
+            f"on the hosts of the other nodes ({which}), with a copy of the same backup and cluster.yml, today:\n"
+            f"  raftmq restore {path} --node {others[0]} --restore-id {restore_id}"
+        )
+
+
+def _document(backup: Backup, plan: Plan, restore_id: str, done: list[Restored]) -> dict[str, object]:
+    return {
+        "restore_id": restore_id,
+        "backup_id": backup.manifest.backup_id,
+        "cluster_id": plan.formation.cluster_id,
+        "as_of_ms": backup.manifest.began_ms,
+        "left_out": [topic.name for topic in backup.left_out],
+        "missing": [asdict(missing) for missing in backup.missing],
+        **transactions_document(plan.transactions),
+        "nodes": [asdict(restored) | {"directory": str(restored.directory)} for restored in done],
+    }

@@ -1,0 +1,318 @@
+"""``raftmq topic``: the commands for topics, their records and producers."""
+
+from __future__ import annotations
+
+import os
+import sys
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Annotated, Any
+
+import typer
+
+from raftmq.cli import output, status
+from raftmq.cli.commands.apply import offer
+from raftmq.cli.commands.cluster import take_snapshot
+from raftmq.cli.commands.consume import json_line
+from raftmq.cli.positions import check_reached, now_of, start_of
+from raftmq.cli.runtime import (
+    JsonOption,
+    PartitionsOption,
+    Target,
+    TopicArgument,
+    Work,
+    YesOption,
+    client_command,
+    confirm,
+)
+from raftmq.cli.settings import show_settings, with_topic_settings
+from raftmq.client.admin import NewTopic
+from raftmq.client.types import PartitionOffsets, ProducerDescription, TopicDescription
+from raftmq.settings import TOPIC_SETTINGS, QueueSettings
+
+app = typer.Typer(help="Topics: create, alter, list, describe, delete; who produces to them.", no_args_is_help=True)
+OfPartitionsOption = Annotated[
+    list[int] | None, typer.Option("--partition", "-p", min=0, help="Only of this partition; may be repeated.")
+]
+
+
+@app.command()
+@client_command
+async def search(
+    target: Target,
+    name: TopicArgument,
+    text: Annotated[str, typer.Argument(metavar="TEXT", help="A part of the key, the value or a header's value.")] = "",
+    key: Annotated[str | None, typer.Option(help="Only records with just this key; its partition first.")] = None,
+    partition: PartitionsOption = None,
+    newest: Annotated[
+        int, typer.Option(min=1, max=100_000, help="Of each partition, how many are looked at.")
+    ] = 10_000,
+    limit: Annotated[int, typer.Option("--max", min=1, max=1_000, help="Show at most so many.")] = 100,
+) -> None:
+    """Find records by a text in them, the newest first: a JSON object a line, as 'consume --format json' has it. Nodes
+    look, and send only what they find."""
+    async with target.look_up() as client:
+        found = await client.monitoring.search_records(
+            name,
+            text,
+            key=None if key is None else os.fsencode(key),
+            partitions=partition or (),
+            newest=newest,
+            limit=limit,
+        )
+    for record in found.records:
+        sys.stdout.buffer.write(json_line(record))
+    sys.stdout.flush()
+    more = ", and there may be more" if found.is_partial else ""
+    output.notice(f"{output.plural(len(found.records), 'record')} of {found.searched:,} looked at{more}")
+
+
+@app.command()
+@client_command
+@with_topic_settings
+async def create(
+    target: Target,
+    name: Annotated[
+        str, typer.Argument(metavar="NAME", help="The topic's name; or several, with commas.", show_default=False)
+    ],
+    partitions: Annotated[int, typer.Option(min=0, help="0: the cluster's default.")] = 0,
+    replicas: Annotated[int, typer.Option(min=0, help="Copies of each partition; 0: the cluster's default.")] = 0,
+    exist_ok: Annotated[
+        bool, typer.Option("--exist-ok", help="A topic of this name that is there already stays as it is.")
+    ] = False,
+    queue: Annotated[
+        list[str] | None, typer.Option(metavar="GROUP", help="With this queue group from the start; may be repeated.")
+    ] = None,
+    *,
+    changes: dict[str, Any],
+    as_json: JsonOption = False,
+) -> None:
+    """Create a topic, and wait until each of its partitions has a leader."""
+    groups, done = dict.fromkeys(queue or (), QueueSettings()), "there is" if exist_ok else "created"
+    async with target.client() as client:
+        if "," in name:
+            wanted = [NewTopic(one, partitions, replicas, changes, groups) for one in name.split(",")]
+            topics = await client.admin.create_topics(wanted, exist_ok=exist_ok)
+            said = "\n".join(f"{done} {_summary(topic)}" for topic in topics)
+            output.show_result([asdict(topic) for topic in topics], said, as_json=as_json)
+            return
+        topic = await client.admin.create_topic(
+            name, partitions=partitions, replication_factor=replicas, queue_groups=groups, exist_ok=exist_ok, **changes
+        )
+    output.show_result(asdict(topic), f"{done} {_summary(topic)}", as_json=as_json)
+
+
+@app.command()
+@client_command
+@with_topic_settings
+async def alter(
+    target: Target,
+    name: TopicArgument,
+    partitions: Annotated[
+        int | None, typer.Option(min=1, help="More partitions than the topic has; 'partitions=NUMBER' says the same.")
+    ] = None,
+    if_version: Annotated[
+        int, typer.Option(min=0, help="Only if the topic is of this version ('topic describe --json' shows it).")
+    ] = 0,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only tell whether it could be done.")] = False,
+    *,
+    changes: dict[str, Any],
+    as_json: JsonOption = False,
+) -> None:
+    """Give a topic other settings, or more partitions, while it is in use. What is not named stays as it is.
+
+    Records stay in their partitions. Keys are spread over all partitions from then on, so that a key's new records may
+    go to another partition than its earlier ones. The number of replicas is that with which the topic was created.
+    """
+    if not changes and partitions is None:
+        raise typer.BadParameter("name at least one setting, or partitions=NUMBER; 'raftmq topic settings' lists them")
+    async with target.client() as client:
+        before = await client.admin.describe_topic(name)
+        topic = await client.admin.alter_topic(
+            name, partitions=partitions, expected_version=if_version, validate_only=dry_run, **changes
+        )
+        if dry_run:
+            words = TOPIC_SETTINGS.words(changes)
+            await offer(client, alter_topic={"name": name, "partitions": partitions, "settings": words})
+    done = "would be" if dry_run else "altered"
+    output.show_result(asdict(topic), f"{done} {_summary(topic)}", as_json=as_json)
+    if len(topic.partitions) > len(before.partitions) and not as_json:
+        output.notice(
+            f"keys {'would be' if dry_run else 'are'} spread over {len(topic.partitions)} partitions from then on, "
+            f"not {len(before.partitions)}: a key's new records may go to another partition than its earlier ones"
+        )
+
+
+@app.command()
+@client_command
+async def settings(
+    target: Target,
+    name: Annotated[str, typer.Argument(metavar="TOPIC", help="With what this topic has.", show_default=False)] = "",
+    as_json: JsonOption = False,
+) -> None:
+    """List the settings of topics: their defaults, and what each may be and means."""
+    present = None
+    if name:
+        async with target.look_up() as client:
+            present = await client.admin.describe_topic(name)
+    show_settings(TOPIC_SETTINGS, present, as_json=as_json)
+
+
+@app.command("list")
+@client_command
+async def list_topics(target: Target, as_json: JsonOption = False) -> None:
+    """List all topics."""
+    async with target.look_up() as client:
+        topics = await client.admin.list_topics()
+
+    def row(topic: TopicDescription) -> tuple[object, ...]:
+        leaderless = sum(partition.leader is None for partition in topic.partitions)
+        return topic.name, len(topic.partitions), topic.replication_factor, topic.min_in_sync_replicas, leaderless
+
+    columns = ("topic", "#partitions", "#replicas", "#min in sync", "#leaderless")
+    nothing = "no topics yet; 'raftmq topic create NAME' makes one"
+    output.show_list(topics, columns, row, as_json=as_json, nothing=nothing)
+
+
+@app.command()
+@client_command
+async def describe(
+    target: Target,
+    name: TopicArgument,
+    touch: Annotated[bool, typer.Option("--touch", help="Count this as a use: see the setting 'unused'.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Show a topic's partitions: leaders, replicas, who is in sync, offsets."""
+    async with target.look_up() as client:
+        topic = await client.admin.describe_topic(name, touch=touch)
+        snapshot = await take_snapshot(client)
+        # Only leaders know offsets.
+        led = [described.partition for described in topic.partitions if described.leader is not None]
+        offsets = {o.partition: o for o in await client.list_offsets(name, led)}
+    if as_json:
+        document = asdict(topic)
+        for partition in document["partitions"]:
+            bounds = offsets.get(partition["partition"])
+            partition["offsets"] = asdict(bounds) if bounds is not None else None
+        output.show_json(document)
+        return
+    rows = []
+    for partition in topic.partitions:
+        bounds = offsets.get(partition.partition)
+        span = f"{bounds.log_start_offset} to {bounds.high_watermark}" if bounds is not None else "?"
+        rows.append((*status.partition_row(topic, partition, snapshot)[1:], span))
+    output.show(output.table(_summary(topic), (*status.PARTITION_COLUMNS[1:], "offsets"), rows, markup=True))
+
+
+@app.command()
+@client_command
+async def producers(
+    target: Target,
+    name: TopicArgument,
+    partition: OfPartitionsOption = None,
+    producer_id: Annotated[int, typer.Option("--producer", min=0, help="Only this producer's id; 0: all.")] = 0,
+    limit: Annotated[int, typer.Option("--max", min=1, help="At most so many rows.")] = 1_000,
+    as_json: JsonOption = False,
+) -> None:
+    """Show what each partition remembers of idempotent producers, to tell duplicates from news."""
+    async with target.client() as client:
+        found = await client.admin.describe_producers(name, partition or (), producer_id=producer_id, limit=limit + 1)
+    nothing = f"no partition of {name} remembers an idempotent producer"
+    output.show_list(found[:limit], PRODUCER_COLUMNS, _producer_row, as_json=as_json, nothing=nothing)
+    if len(found) > limit:
+        output.notice(f"there are more than {limit}; --max or --partition tells others")
+
+
+@app.command()
+@client_command
+def delete(target: Target, name: TopicArgument, yes: YesOption = False) -> Work:
+    """Delete a topic and all its records. Asks first, unless --yes."""
+    if not yes:
+        confirm(f"Delete topic '{name}' and all its records?")
+
+    async def work() -> None:
+        async with target.client() as client:
+            await client.admin.delete_topic(name)
+        output.say(f"deleted topic {name}")
+
+    return work()
+
+
+@app.command()
+@client_command
+def delete_records(
+    target: Target,
+    name: TopicArgument,
+    before: Annotated[
+        str,
+        typer.Option(
+            metavar="OFFSET|TIME|latest",
+            help="The first that stays. A time is when records were appended: 2026-01-31, or so long ago: 7d. "
+            "latest: none stays.",
+        ),
+    ],
+    partition: OfPartitionsOption = None,
+    yes: YesOption = False,
+    as_json: JsonOption = False,
+) -> Work:
+    """Delete the oldest records of a topic. Asks first, unless --yes."""
+    if start_of(before, datetime.now(UTC), "--before") == "earliest":
+        raise typer.BadParameter("nothing is before the earliest record", param_hint="--before")
+    if not yes:
+        confirm(f"Delete the records of topic '{name}' before {before}?")
+
+    async def work() -> None:
+        async with target.client() as client:
+            position = start_of(before, now_of(client), "--before")
+            await check_reached(client, name, position, partition, "--before")
+            time = position if isinstance(position, datetime) else None
+            bounds = await client.list_offsets(name, partition or None, appended_at=time)
+            kept_from = position if isinstance(position, int) else None
+            starts = await client.admin.delete_records(name, {p.partition: _kept_from(p, kept_from) for p in bounds})
+        rows = [(found.partition, found.log_start_offset, starts[found.partition]) for found in bounds]
+        document = [dict(zip(("partition", "before", "after"), row, strict=True)) for row in rows]
+        table = output.table("", ("#partition", "#began at", "#begins at"), rows)
+        output.show_result(document, table, as_json=as_json)
+
+    return work()
+
+
+def _kept_from(bounds: PartitionOffsets, offset: int | None) -> int:
+    """The first offset of a partition that stays: `offset`, or that of the time that was asked for, or the end."""
+    wanted = bounds.offset_appended_at if offset is None else offset
+    return bounds.high_watermark if wanted is None else min(wanted, bounds.high_watermark)
+
+
+PRODUCER_COLUMNS = (
+    "#partition", "#producer", "#epoch", "#sequences remembered", "#last offset", "last append", "#expires in",
+)  # fmt: skip
+
+
+def _producer_row(producer: ProducerDescription) -> tuple[object, ...]:
+    appended = datetime.fromtimestamp(producer.last_append_time_ms / 1000).astimezone()
+    return (
+        producer.partition,
+        producer.producer_id,
+        producer.producer_epoch,
+        f"{producer.first_sequence} to {producer.last_sequence}",
+        producer.last_offset,
+        appended.isoformat(" ", "seconds"),
+        f"{producer.expires_in_ms // 60_000} min",
+    )
+
+
+def _summary(topic: TopicDescription) -> str:
+    """Describe a topic in one line, with the settings that differ from their defaults, written as commands take them;
+    without those whose default the cluster decides."""
+    own = [setting for setting in TOPIC_SETTINGS if setting.default or not setting.zero_is_default]
+    words = [
+        f"{setting.name}={setting.text(getattr(topic, setting.name))}"
+        for setting in own
+        if getattr(topic, setting.name) != setting.default
+    ]
+    is_limited = topic.deletes and (topic.retention_ms or topic.retention_bytes)
+    what = "the newest record of each key" if topic.compacts else "records"
+    kept = [f"{what} kept{'' if is_limited else ' for ever'}"] if topic.compacts or not is_limited else []
+    partitions, replicas = len(topic.partitions), topic.replication_factor
+    counts = f"{output.plural(partitions, 'partition')}, {output.plural(replicas, 'replica')}"
+    return f"topic {topic.name}: {', '.join((counts, f'min in sync {topic.min_in_sync_replicas}', *kept, *words))}"

@@ -1,0 +1,161 @@
+"""``raftmq user``: the commands for users, their passwords and their access keys."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from raftmq.cli import output, times
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.runtime import JsonOption, Target, Work, client_command
+from raftmq.client._net.login import read_password
+from raftmq.client.access_rules import AccessKey
+from raftmq.errors import InvalidArgument
+
+app = typer.Typer(help="Users, with passwords or access keys: add, delete, list.", no_args_is_help=True)
+
+UserArgument = Annotated[str, typer.Argument(metavar="USER", help="The user's name.", show_default=False)]
+PasswordOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--password-file",
+        metavar="FILE",
+        help="Its first line is the password. Without it, raftmq asks for the password, or reads a line of its input.",
+    ),
+]
+
+
+@app.command()
+@client_command
+def add(
+    target: Target,
+    user: UserArgument,
+    password_file: PasswordOption = None,
+    exist_ok: Annotated[
+        bool, typer.Option("--exist-ok", help="A user who is there already stays, with the password as it is.")
+    ] = False,
+    as_json: JsonOption = False,
+) -> Work:
+    """Add a user. What it may do, 'raftmq acl' says."""
+    password = _password(password_file)
+
+    async def work() -> None:
+        async with target.client() as client:
+            await client.users.add(user, password, exist_ok=exist_ok)
+        _tell("there is" if exist_ok else "added", user, as_json=as_json)
+
+    return work()
+
+
+@app.command()
+@client_command
+def password(
+    target: Target, user: UserArgument, password_file: PasswordOption = None, as_json: JsonOption = False
+) -> Work:
+    """Give a user another password. The old one ends at once; programs that have it from a file read that again."""
+    new = _password(password_file)
+
+    async def work() -> None:
+        async with target.client() as client:
+            await client.users.set_password(user, new)
+        _tell("changed the password of", user, as_json=as_json)
+
+    return work()
+
+
+@app.command()
+@client_command
+async def delete(target: Target, user: UserArgument, as_json: JsonOption = False) -> None:
+    """Delete a user, with its access keys. Programs that use it are signed out at once."""
+    async with target.client() as client:
+        await client.users.delete(user)
+    _tell("deleted", user, as_json=as_json)
+
+
+@app.command("list")
+@client_command
+async def list_users(target: Target, as_json: JsonOption = False) -> None:
+    """List all users."""
+    async with target.look_up() as client:
+        users = await client.users.list()
+    nothing = "no users: 'raftmq user add USER' adds one"
+    output.show_list(
+        users, ("user",), lambda user: (user,), as_json=as_json, nothing=nothing, document=lambda user: {"user": user}
+    )
+
+
+@app.command("add-key")
+@client_command
+async def add_key(target: Target, user: UserArgument, as_json: JsonOption = False) -> None:
+    """Make an access key, by which clients of SQS and SNS sign as this user, who needs no password. Its secret is shown
+    this one time."""
+    async with target.client() as client:
+        key = await client.users.add_key(user)
+    if as_json:
+        output.show_json({**_described(key), "secret": key.secret})
+        return
+    output.say(f"AWS_ACCESS_KEY_ID={key.key_id}\nAWS_SECRET_ACCESS_KEY={key.secret}")
+    output.notice(f"Keep the secret: nothing shows it again. What {user} may do, 'raftmq acl' says")
+
+
+@app.command("keys")
+@client_command
+async def list_keys(
+    target: Target,
+    user: Annotated[str, typer.Argument(metavar="[USER]", help="Only this user's.", show_default=False)] = "",
+    as_json: JsonOption = False,
+) -> None:
+    """List access keys, without their secrets."""
+    async with target.look_up() as client:
+        keys = await client.users.list_keys(user)
+    output.show_list(
+        keys,
+        ("key", "user", "made", "seed"),
+        lambda key: (key.key_id, key.user, times.moment(key.created_ms), key.seed or "missing"),
+        as_json=as_json,
+        nothing="no access keys: 'raftmq user add-key USER' makes one",
+        document=_described,
+    )
+
+
+@app.command("withdraw-key")
+@client_command
+async def withdraw_key(
+    target: Target,
+    key_id: Annotated[str, typer.Argument(metavar="KEY", help="The key's id.", show_default=False)],
+    as_json: JsonOption = False,
+) -> None:
+    """Withdraw an access key. Programs that sign by it are refused at once."""
+    async with target.client() as client:
+        await client.users.withdraw_key(key_id)
+    output.show_result({"key_id": key_id, "done": "withdrawn"}, f"withdrew access key {key_id}", as_json=as_json)
+
+
+def _described(key: AccessKey) -> dict[str, object]:
+    return {"key_id": key.key_id, "user": key.user, "created_ms": key.created_ms, "seed": key.seed or None}
+
+
+def _tell(done: str, user: str, *, as_json: bool) -> None:
+    output.show_result({"user": user, "done": done.split()[0]}, f"{done} user {user}", as_json=as_json)
+
+
+def _password(file: Path | None) -> str:
+    """Never from an argument: every user of this machine can read those."""
+    if file is not None:
+        try:
+            return read_password(file)
+        except InvalidArgument as error:
+            raise CommandError(str(error), code=ExitCode.USAGE) from None
+    if sys.stdin.isatty():
+        asked: str = typer.prompt("Password", hide_input=True, confirmation_prompt=True, err=True)
+        return asked
+    given = sys.stdin.readline().removesuffix("\n").removesuffix("\r")
+    if not given:
+        raise CommandError(
+            "there is no password: write it as one line to the input, or name a file by --password-file",
+            code=ExitCode.USAGE,
+        )
+    return given

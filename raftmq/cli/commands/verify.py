@@ -1,0 +1,107 @@
+"""``raftmq verify`` checks the data directory of a stopped node, or a backup, for lost and damaged data."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from rich.markup import escape
+from rich.text import Text
+
+from raftmq.cli import output
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.runtime import JsonOption, edge
+
+if TYPE_CHECKING:
+    from raftmq.node.storage.verify import Report
+    from raftmq.node.storage.verify_log import LogReport
+
+COLUMNS = ("#group", "#generation", "entries", "offsets", "#payload bytes", "state")
+REPLICA_FIELDS = (
+    "group", "generation", "suspect", "first_index", "next_index", "first_offset", "next_offset", "payload_bytes",
+)  # fmt: skip
+
+
+@edge()
+def verify(
+    directory: Annotated[
+        Path, typer.Argument(metavar="DIRECTORY", help="A node's data directory, or a backup.", show_default=False)
+    ],
+    as_json: JsonOption = False,
+) -> None:
+    """Check the data directory of a node that does not run, or a backup: reads everything, changes nothing.
+
+    Exit code 0 if nothing is lost or damaged, 1 if something is, 2 if this is no directory that can be checked.
+    """
+    # Imported here: the other commands start sooner without the storage.
+    from raftmq.cli.commands import backup
+    from raftmq.node.backup.files import is_backup
+    from raftmq.node.interfaces import StorageRefused
+    from raftmq.node.storage.verify import verify as check
+
+    if is_backup(directory):
+        backup.verify(directory, as_json=as_json)
+        return
+    try:
+        with output.notices.status(escape(f"reading {directory}")):
+            report = check(directory)
+    except StorageRefused as refusal:
+        raise CommandError(str(refusal), code=ExitCode.USAGE) from refusal
+    if as_json:
+        output.show_json(document(report))
+    else:
+        show(report)
+    if not report.is_sound:
+        raise typer.Exit(ExitCode.FAILED)
+
+
+def show(report: Report) -> None:
+    """Print a table of the replicas, the findings, and whether the directory is sound or damaged."""
+    identity = report.identity
+    if identity is None:
+        title = str(report.directory)
+    else:
+        title = f"node {identity.node}, store {identity.store_id:x}, boot {identity.boot_count}"
+    rows = [
+        (
+            replica.group, replica.generation, output.span(replica.first_index, replica.next_index),
+            output.span(replica.first_offset, replica.next_offset), f"{replica.payload_bytes:,}", _state(replica),
+        )
+        for replica in report.replicas
+    ]  # fmt: skip
+    output.show(output.table(title, COLUMNS, rows, markup=True))
+    for finding in report.findings:
+        colour = "red" if finding.severity.value == "error" else "dim"
+        output.show(f"[{colour}]{finding.severity.value}[/] {escape(finding.place)}: {escape(finding.text)}")
+    if report.is_sound:
+        output.show(Text("sound: nothing is lost or damaged", style="bold green"))
+    else:
+        errors = sum(finding.severity.value == "error" for finding in report.findings)
+        output.show(Text(f"damaged: {errors} error{'' if errors == 1 else 's'} found", style="bold red"))
+
+
+def document(report: Report) -> dict[str, object]:
+    """Describe the report for ``--json``."""
+    identity = report.identity
+    return {
+        "verdict": "sound" if report.is_sound else "damaged",
+        "directory": str(report.directory),
+        "node": None if identity is None else identity.node,
+        "store": None if identity is None else f"{identity.store_id:x}",
+        "boot_count": None if identity is None else identity.boot_count,
+        "replicas": [
+            {name: getattr(replica, name) for name in REPLICA_FIELDS} | {"damaged": bool(replica.problems)}
+            for replica in report.replicas
+        ],
+        "findings": [
+            {"severity": finding.severity.value, "place": finding.place, "text": finding.text}
+            for finding in report.findings
+        ],
+    }
+
+
+def _state(report: LogReport) -> str:
+    if report.problems:
+        return "[red]damaged[/]"
+    return "[yellow]suspect[/]" if report.suspect else "[green]whole[/]"

@@ -1,0 +1,255 @@
+"""Finds out how a CSV file is written from its first rows: what separates its columns, titles above the header, and
+blanks after delimiters.
+
+The delimiter is the one that cuts the header and the rows below it into the same columns: commas also stand in texts
+and numbers between tabs or semicolons. Where several do, the one is taken that tears no text apart (see `_torn`). A
+file that can still be meant in two ways is refused.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+
+from raftmq.cli.input.line_splitter import RowError, shown
+from raftmq.common.frozen import frozen
+
+DELIMITERS = {",": "commas", ";": "semicolons", "\t": "tabs", "|": "vertical bars"}
+"""Delimiters that are looked for, the likeliest first, and their names in messages."""
+SEP_LINE = re.compile(r'"?sep=(.)"?\r?\n', re.IGNORECASE)
+"""The line that Excel writes above the header to name the delimiter."""
+
+
+@frozen
+class Layout:
+    """How a file is written."""
+
+    delimiter: str = ","
+    blanks: bool = False
+    """A blank follows each delimiter, and belongs to no field."""
+    skipped: int = 0
+    """Lines above the header."""
+
+
+@frozen
+class _Read:
+    """A row, and how many lines are above it."""
+
+    line: int
+    fields: list[str]
+
+    @property
+    def is_title(self) -> bool:
+        """Whether a single field has text, whatever the number of columns."""
+        return sum(bool(field.strip()) for field in self.fields) == 1
+
+
+_Tables = Mapping[str, Sequence[_Read]]
+"""The first rows as each delimiter cuts them."""
+
+
+def layout_of(lines: Sequence[str], key: str | None, delimiter: str | None, *, final: bool) -> Layout | None:
+    """Return the layout of a file with these first lines; None: the next line may decide it. Raises RowError."""
+    above = 0
+    if mark := SEP_LINE.fullmatch(lines[0]):
+        above, delimiter = 1, delimiter or mark[1]
+    if len(lines) == above:
+        return None
+    blanks = {one: _has_blanks(lines[above:], one) for one in ([delimiter] if delimiter else DELIMITERS)}
+    tables: _Tables = {one: _whole_rows(lines, one, above, blanks=bool(blanks[one])) for one in blanks}
+    if not final and any(not rows and _goes_on(lines[above], one) for one, rows in tables.items()):
+        return None
+    header = above
+    if key is not None:
+        found = _header_line(tables, key, final=final)
+        if found is None:
+            return None
+        header = found
+        tables = {one: [row for row in rows if row.line >= header] for one, rows in tables.items()}
+    chosen = _by_columns(tables, lambda among: _likeliest(among, blanks, key), final=final)
+    if chosen is None or (blanks[chosen] is None and not final):
+        return None
+    rows = tables[chosen]
+    if key is None:
+        _refuse_title(rows)
+    elif rows and find(rows[0].fields, key) is None:
+        raise no_column(key, [name.strip() for name in rows[0].fields], rows[0].line + 1)
+    return Layout(chosen, bool(blanks[chosen]), header)
+
+
+# -- the header --------------------------------------------------------------------------------------------------------
+
+
+def find(names: Sequence[str], key: str) -> str | None:
+    """Return the column that `key` names, if need be with other blanks around it, or in other case; None: none, or
+    several."""
+    if key in names:
+        return key
+    for fold in (str.strip, lambda name: name.strip().casefold()):
+        alike = [name for name in names if fold(name) == fold(key)]
+        if alike:
+            return alike[0] if len(alike) == 1 else None
+    return None
+
+
+def no_column(key: str, names: Sequence[str], line: int | None = None) -> RowError:
+    return RowError(f"there is no column '{key}' among {shown(names)}", line)
+
+
+def _header_line(tables: _Tables, key: str, *, final: bool) -> int | None:
+    """Return the number of lines above the header, which has the column `key`, and may have titles above it; None: the
+    next lines may decide it. Raises RowError if there is no such column."""
+    for rows in tables.values():
+        if (at := _header_at(rows, key)) is not None:
+            return rows[at].line
+    widest = max(tables.values(), key=lambda rows: max((len(row.fields) for row in rows), default=0))
+    if (no_title := next((row for row in widest if not row.is_title), None)) or (final and widest):
+        row = no_title or widest[0]
+        raise no_column(key, [name.strip() for name in row.fields], row.line + 1)
+    return 0 if final else None
+
+
+def _header_at(rows: Sequence[_Read], key: str) -> int | None:
+    for at, row in enumerate(rows):
+        if find(row.fields, key) is not None and (at == 0 or len(row.fields) > 1):
+            return at
+        if not row.is_title:
+            return None
+    return None
+
+
+def _refuse_title(rows: Sequence[_Read]) -> None:
+    """Raise RowError if the first row may be a title, or a header with a single name: only a key's name could tell."""
+    if rows and rows[0].is_title and len(rows[0].fields) > 2:
+        title = "".join(rows[0].fields).strip()
+        raise RowError(
+            f"the header has one name, {title[:60]!r}; if it is a title above the header, name a column with --key, or "
+            "remove it", rows[0].line + 1
+        )  # fmt: skip
+
+
+# -- the delimiter -----------------------------------------------------------------------------------------------------
+
+
+def _by_columns(tables: _Tables, choose: Callable[[_Tables], str], *, final: bool) -> str | None:
+    """Return the delimiter that cuts the header and the rows below it into the same columns; None: the next lines may
+    decide it. Where several do, `choose` one. Raises RowError."""
+    plain = next(iter(tables))
+    several = [one for one, rows in tables.items() if rows and len(rows[0].fields) > 1]
+    if not several:
+        return plain if tables[plain] or final else None
+    if several == [plain]:
+        return plain
+    if not final and any(len(tables[one]) == 1 for one in several):
+        return None
+    alike = [one for one in several if all(_fits(row, tables[one][0]) for row in tables[one][1:])]
+    if len(alike) > 1:
+        return choose({one: tables[one] for one in alike}) if final else None
+    if alike:
+        return alike[0]
+    return _by_most_rows(tables, several, plain)
+
+
+def _goes_on(first: str, delimiter: str) -> bool:
+    """Whether the first line ends within a quoted name."""
+    try:
+        next(csv.reader(given([first]), strict=True, delimiter=delimiter))
+    except GoesOn:
+        return True
+    except csv.Error:
+        pass
+    return False
+
+
+def _fits(row: _Read, header: _Read) -> bool:
+    """Whether the row has a field for each column; empty ones may follow."""
+    return len(row.fields) >= len(header.fields) and not any(row.fields[len(header.fields) :])
+
+
+def _by_most_rows(tables: _Tables, several: Sequence[str], plain: str) -> str:
+    """Return the delimiter that cuts the most rows as it does the header. Raises RowError if none cuts any so."""
+    fitting = {one: sum(_fits(row, tables[one][0]) for row in tables[one][1:]) for one in several}
+    best = max(several, key=lambda one: (fitting[one], one == plain, len(tables[one][0].fields)))
+    header, *rows = tables[best]
+    if fitting[best] or best == plain:
+        return best
+    if len(rows[0].fields) > 1:
+        raise RowError(
+            f"{len(rows[0].fields)} fields between {name_of(best)}, the header has {len(header.fields)}; if something "
+            "else separates them, say so with --delimiter", rows[0].line + 1
+        )  # fmt: skip
+    return plain  # a single column, whose name has a delimiter in it
+
+
+def _likeliest(tables: _Tables, blanks: Mapping[str, bool | None], key: str | None) -> str:
+    """Choose among delimiters that all give columns. Raises RowError if two are as likely."""
+    torn = {
+        one: (*_torn(rows, has_blanks=bool(blanks[one])), key is not None and find(rows[0].fields, key) is None)
+        for one, rows in tables.items()
+    }
+    best = [one for one in tables if torn[one] == min(torn.values())]
+    if len(best) == 1 or "\t" in best:  # nobody types tabs in a text, the same number in each row
+        return best[0] if len(best) == 1 else "\t"
+    first = next(iter(tables.values()))[0]
+    raise RowError(
+        f"{' or '.join(map(name_of, best))} may separate the columns: say which with --delimiter", first.line + 1
+    )
+
+
+def _torn(rows: Sequence[_Read], *, has_blanks: bool) -> tuple[float, float]:
+    """How much speaks against the delimiter that gave these rows: the share of fields with half a pair of brackets, and
+    of those behind a blank, as words are behind a comma. `has_blanks`: all are, and `rows` lack the blanks."""
+    fields = [field for row in rows for field in row.fields]
+    behind = [field for row in rows for field in row.fields[1:]]
+    halves = sum(any(field.count(left) != field.count(right) for left, right in ("()", "[]", "{}")) for field in fields)
+    spaced = len(behind) if has_blanks else sum(field.startswith(" ") for field in behind)
+    return halves / len(fields), spaced / len(behind)
+
+
+def name_of(delimiter: str) -> str:
+    return DELIMITERS.get(delimiter, repr(delimiter))
+
+
+# -- rows --------------------------------------------------------------------------------------------------------------
+
+
+def _has_blanks(lines: Sequence[str], delimiter: str) -> bool | None:
+    """Whether a blank follows each delimiter and belongs to no field, as people type it. Where only the names in the
+    header begin with blanks, these belong to the names. None: the next lines may decide it."""
+    behind = re.compile(rf'{re.escape(delimiter)}( ?)("(?:[^"]|"")*"?|[^{re.escape(delimiter)}\r\n]*)')
+    is_header = True
+    for line in lines:
+        found = [(bool(blank), text) for blank, text in behind.findall(line)]
+        told = [has_blank for has_blank, text in found if text and (has_blank or not text.startswith('"'))]
+        if found and is_header and not (told and all(told)):
+            return False
+        if not is_header and told:
+            return all(told)
+        is_header = is_header and not found
+    return False if is_header else None
+
+
+class GoesOn(Exception):
+    """The last line ends within a quoted field."""
+
+
+def given(lines: Iterable[str]) -> Iterator[str]:
+    """Yield lines for ``csv``, which asks for more where a quoted field has not ended. Raises GoesOn then."""
+    yield from lines
+    raise GoesOn
+
+
+def _whole_rows(lines: Sequence[str], delimiter: str, above: int, *, blanks: bool) -> list[_Read]:
+    """Return the rows that are not empty, up to a row that has not ended or is no CSV with this delimiter."""
+    found = []
+    reader = csv.reader(given(lines[above:]), strict=True, delimiter=delimiter, skipinitialspace=blanks)
+    at = above
+    try:
+        for fields in reader:
+            if any(field.strip() for field in fields):
+                found.append(_Read(at, fields))
+            at = above + reader.line_num
+    except (GoesOn, csv.Error):
+        pass
+    return found

@@ -1,0 +1,202 @@
+"""Reads CSV files as people and spreadsheets save them.
+
+`CsvTable` finds out the delimiter, titles above the header and blanks after delimiters from the first rows, before it
+returns a record (``csv_dialect.py``). A file that could be read in two ways is refused, or read as plain CSV (RFC
+4180). The user gets a note wherever the file is not read as plain CSV. With `exact`, every file is read as plain CSV.
+"""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from raftmq.cli.input.csv_dialect import SEP_LINE, GoesOn, Layout, find, given, layout_of, name_of, no_column
+from raftmq.cli.input.line_splitter import Note, RowError, text_of
+from raftmq.cli.output import plural
+
+if TYPE_CHECKING:
+    from _csv import Dialect
+
+ROW_BYTES_MAX = 8 * 1024 * 1024
+"""Longest row that is read: more than any topic takes as one record."""
+csv.field_size_limit(ROW_BYTES_MAX)
+
+HEAD_LINES_MAX = 40
+HEAD_CHARACTERS_MAX = 64 * 1024
+"""The layout is found out from at most this many lines and characters."""
+_MARK = "\N{ZERO WIDTH NO-BREAK SPACE}"
+"""The byte order mark, in text."""
+
+
+class CsvTable:
+    """Returns rows as mappings from column names to fields. A quoted field may have several lines (RFC 4180).
+
+    A quote within a field that does not begin with a quote is a character like others: ``5" pipe``.
+    """
+
+    def __init__(
+        self, key: str | None = None, delimiter: str | None = None, *, exact: bool = False,
+        note: Note = lambda _: None,
+    ) -> None:  # fmt: skip
+        self.key = key
+        """Name of the column with the key. Once the header is read, the name is spelled as there."""
+        self._delimiter = delimiter
+        self._exact = exact
+        self._note = note
+        self._layout = Layout(delimiter or ",") if exact else None
+        self._dialect = _dialect(self._layout or Layout())
+        self._head: list[str] = []
+        """The first lines, until the layout is known."""
+        self._columns: list[str] | None = None
+        self._header_line = ""
+        """Text of the header, which files that were joined repeat. Empty: the header has several lines."""
+        self._nameless = 0
+        """Number of columns without a name after the last column with a name."""
+        self._line = 0
+        self._begun: list[str] = []
+        """Lines of a row whose quoted field has not ended yet."""
+        self._begun_size = 0
+        self._begun_at = 0
+        self._empty_rows = 0
+
+    def take(self, line: bytes) -> list[dict[str, str]]:
+        """Read the next line, and return the rows that it completes. Raises RowError with the number of the line."""
+        self._line += 1
+        try:
+            return self._take(line)
+        except RowError as error:
+            error.line = error.line or self._line
+            raise
+
+    def _take(self, line: bytes) -> list[dict[str, str]]:
+        text = text_of(line) + "\n"
+        if self._line == 1:
+            text = text.removeprefix(_MARK)
+        if self._layout is not None:
+            return self._next(text)
+        self._head.append(text)
+        long = len(self._head) >= HEAD_LINES_MAX or sum(map(len, self._head)) >= HEAD_CHARACTERS_MAX
+        return self._begin(final=long)
+
+    def end(self) -> list[dict[str, str]]:
+        """Return the last rows, at the end of the file. Raises RowError if a quoted field has not ended."""
+        found = self._begin(final=True) if self._layout is None and self._head else []
+        if self._begun:
+            raise RowError(f"the file ends within a quoted field{self._since()}")
+        if self._empty_rows:
+            self._note(f"{self._empty_rows:,} rows with nothing in any column are left out")
+        return found
+
+    def _begin(self, *, final: bool) -> list[dict[str, str]]:
+        """Return the rows of the first lines once the layout is known; until then, no rows."""
+        self._layout = layout_of(self._head, self.key, self._delimiter, final=final)
+        if self._layout is None:
+            return []
+        self._dialect = _dialect(self._layout)
+        if self._layout.delimiter not in (",", self._delimiter):
+            self._note(f"its columns are separated by {name_of(self._layout.delimiter)}")
+        if self._layout.blanks:
+            self._note("the blanks behind its delimiters are left out")
+        above = "".join(line for line in self._head[: self._layout.skipped] if not SEP_LINE.fullmatch(line))
+        if title := above.strip(f"{self._layout.delimiter} \r\n"):
+            self._note(f"the header is line {self._layout.skipped + 1}; above it stands {title[:60]!r}")
+        found = []
+        head, self._head = self._head[self._layout.skipped :], []
+        self._line = self._layout.skipped
+        for text in head:
+            self._line += 1
+            found += self._next(text)
+        return found
+
+    def _next(self, text: str) -> list[dict[str, str]]:
+        if text.startswith(_MARK) and not self._begun and not self._exact:
+            text = text.removeprefix(_MARK)
+            if text == self._header_line:
+                self._note(f"line {self._line} is the header again, behind a byte order mark: it is left out")
+                return []
+        try:
+            # A quote before a line that begins within a quoted field lets this line alone show whether the field ends.
+            fields = _fields(['"' + text] if self._begun else [text], self._dialect)
+            if self._begun:
+                fields = _fields([*self._begun, text], self._dialect)
+        except GoesOn:
+            self._begun_at = self._begun_at if self._begun else self._line
+            self._begun.append(text)
+            self._begun_size += len(text.encode()) - 1
+            if self._begun_size > ROW_BYTES_MAX:
+                raise RowError(f"more than {ROW_BYTES_MAX:,} bytes within quotes{self._since()}") from None
+            return []
+        except csv.Error as error:
+            reason = "a CR stands outside quotes; do all lines end alike?" if "new-line" in str(error) else str(error)
+            raise RowError(f"{reason}{self._since() if self._begun else ''}") from None
+        is_one_line = not self._begun
+        self._begun, self._begun_size = [], 0
+        if self._columns is not None and len(fields) == len(self._columns) and any(fields):
+            return [dict(zip(self._columns, fields, strict=True))]
+        if not fields or (is_one_line and not self._exact and self._is_empty(text)):
+            self._empty_rows += text.strip() != ""
+            return []
+        if self._columns is None:
+            self._header_line = text if is_one_line else ""
+            self._columns = self._header(fields)
+            return []
+        return [self._row(fields, self._columns)]
+
+    def _is_empty(self, text: str) -> bool:
+        """Whether no field has anything in it, not even quotes. Blanks are text if the table has a single column."""
+        assert self._layout is not None
+        only = self._columns is not None and len(self._columns) + self._nameless == 1
+        return not text.strip("\r\n" if only else f"{self._layout.delimiter} \t\r\n")
+
+    def _since(self) -> str:
+        return f", in a row that begins in line {self._begun_at}"
+
+    def _header(self, fields: list[str]) -> list[str]:
+        names = fields
+        if not self._exact:
+            stripped = [name.strip() for name in fields]
+            while len(stripped) > 1 and not stripped[-1]:
+                stripped.pop()
+            self._nameless = len(fields) - len(stripped)
+            if len(set(stripped)) == len(stripped):
+                if stripped != fields[: len(stripped)]:
+                    self._note("the blanks around the names of its columns are left out")
+                names = stripped
+            else:
+                names = fields[: len(stripped)]
+        if twice := sorted({name for name in names if names.count(name) > 1}):
+            what = f"a column {twice[0]!r} more than once" if twice[0] else "more than one column without a name"
+            raise RowError(f"the header has {what}")
+        if self.key is not None:
+            column = self.key if self._exact and self.key in names else None if self._exact else find(names, self.key)
+            if column is None:
+                raise no_column(self.key, names)
+            if column.strip() != self.key.strip():
+                self._note(f"the key is column {column!r}")
+            self.key = column
+        return names
+
+    def _row(self, fields: list[str], columns: list[str]) -> dict[str, str]:
+        count = len(columns)
+        more = [] if self._exact else fields[count:]
+        row = dict(zip(columns, fields, strict=False))
+        if len(fields) - len(more) == count and not any(more):
+            return row
+        if len(more) == self._nameless == 1 and "" not in row:
+            return row | {"": more[0]}
+        raise RowError(f"{plural(len(fields), 'field')}, the header has {count}")
+
+
+def _dialect(layout: Layout) -> Dialect:
+    """Return the dialect of a layout. It is made once for a file: else csv would make one for every row."""
+    return csv.reader((), strict=True, delimiter=layout.delimiter, skipinitialspace=layout.blanks).dialect
+
+
+def _fields(lines: Sequence[str], dialect: Dialect) -> list[str]:
+    """Return the fields of the first row; empty: the line is empty. Raises GoesOn, csv.Error."""
+    if len(lines) == 1 and '"' not in lines[0] and not dialect.skipinitialspace:  # most lines, in half the time
+        line = lines[0].removesuffix("\n").removesuffix("\r")
+        if line and "\r" not in line and "\n" not in line:
+            return line.split(dialect.delimiter)
+    return next(csv.reader(given(lines), dialect))

@@ -1,0 +1,311 @@
+"""Cuts the bytes of a file into lines: finds out byte order marks, encodings and line ends.
+
+Lines of text formats (JSON, CSV) come out as UTF-8. Plain lines may be any bytes, and stay as they are but for marks
+that only text has: a byte order mark, and CR LF after a first line of text. The user gets a note of every such finding.
+"""
+
+from __future__ import annotations
+
+import codecs
+import contextlib
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator
+
+from raftmq.common.frozen import frozen
+
+LINE_BYTES_MAX = 8 * 1024 * 1024
+"""Longest line that is read: more than any topic takes as one record."""
+HEAD_BYTES_MAX = 64 * 1024
+"""How many bytes after a byte order mark are searched for the first line end."""
+
+SHOWN_MAX = 500
+"""Most characters of a file that a message quotes."""
+
+UTF8_MARK = codecs.BOM_UTF8
+_MARKS = {
+    codecs.BOM_UTF32_LE: "utf-32-le",
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    UTF8_MARK: "utf-8",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
+}
+"""By byte order mark. Longer marks come first: a mark of UTF-32 begins with one of UTF-16."""
+_NO_TEXT = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f\x7f]")
+"""Control characters that text does not have: all but those of layout and, for colours, ESC."""
+_CR_OR_LF = re.compile(rb"\n|\r+")
+_ARCHIVES = {b"PK\x03\x04": "a ZIP archive or an Excel workbook", b"\xd0\xcf\x11\xe0": "an Excel workbook"}
+_UNFIT = {"idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape", "utf-7"}
+"""Codecs of Python that no file is written in, or whose text cannot be UTF-8."""
+
+
+Note = Callable[[str], None]
+"""Takes a message for the user about how a file is read."""
+
+
+class RowError(ValueError):
+    """A line that is no row. The text says why."""
+
+    def __init__(self, said: str, line: int | None = None) -> None:
+        super().__init__(said)
+        self.line = line
+        """Number of the line, from 1; None: the line that was read last."""
+
+
+@frozen
+class Reading:
+    """How the user wants files to be read."""
+
+    encoding: str | None = None
+    """None: as the byte order mark of each file says."""
+    exact: bool = False
+    """Leave every byte as it is: look for no byte order mark, CR LF, gzip, delimiter or blank."""
+    is_text: bool = False
+    """The files have a text format: JSON or CSV."""
+
+
+def encoding_of(name: str) -> str:
+    """Return the codec's own name for an encoding. Raises LookupError if the codec is not for text."""
+    with contextlib.suppress(UnicodeError):
+        b"x".decode(name)
+    found = codecs.lookup(name).name
+    if found.replace("_", "-") in _UNFIT:
+        raise LookupError(name)
+    return found.removesuffix("-sig")
+
+
+def bytes_of(argument: str) -> bytes:
+    """Return an argument as the bytes that the user typed: Python turns bytes that are no UTF-8 into surrogates."""
+    return argument.encode(errors="surrogateescape")
+
+
+def shown(names: Iterable[str]) -> str:
+    """Write names from a file for a message: without control characters, in quotes where they have commas, and cut off
+    after 500 characters."""
+    text = ", ".join(name if name.isprintable() and "," not in name else repr(name) for name in names)
+    return text if len(text) <= SHOWN_MAX else f"{text[:SHOWN_MAX]}..."
+
+
+def text_of(line: bytes) -> str:
+    """Decode a line from UTF-8. Raises RowError with the text that it has in cp1252, the usual code page of Windows."""
+    try:
+        return line.decode()
+    except UnicodeDecodeError as error:
+        begin = max(line.rfind(b" ", 0, error.start), error.start - 20, -1) + 1
+        shown = line[begin : error.start + 20].decode("cp1252", errors="replace").strip()
+        raise RowError(
+            f"no UTF-8. With --encoding cp1252 (Windows, western Europe) it has {shown!r}; other encodings: cp1250, "
+            "cp1251, ..."
+        ) from None
+
+
+def check_utf8(lines: list[bytes], before: int) -> None:
+    """Raise RowError for the first line that is no UTF-8; `before` is the number of lines before `lines`."""
+    try:
+        # JSON may have surrogates, which old programs write.
+        b"\n".join(lines).decode(errors="surrogatepass")
+    except UnicodeDecodeError as error:
+        at = error.object.count(b"\n", 0, error.start)
+        try:
+            text_of(lines[at])
+        except RowError as fault:
+            fault.line = before + at + 1
+            raise
+
+
+class Lines:
+    """Cuts the bytes of one file into lines, without their ends. Holds no more than one line."""
+
+    def __init__(self, reading: Reading, note: Note, *, is_stream: bool = False) -> None:
+        self._reading = reading
+        self._is_stream = is_stream
+        """The bytes come from another program: only with a byte order mark or --encoding does CR LF lose its CR."""
+        self._is_marked = False
+        self._note = note
+        self._begun = False
+        """Whether the encoding is known."""
+        self._decoder: codecs.IncrementalDecoder | None = None
+        self._codec = ""
+        self._head = b""
+        """Bytes that came before the encoding was known."""
+        self._rest = bytearray()
+        """Bytes of the line that has not ended yet, in UTF-8."""
+        self._searched = 0
+        """So many bytes of the first line have no line end."""
+        self._end: bytes | None = b"\n" if reading.exact or not reading.is_text else None
+        """Bytes that end each line; None: the first line decides."""
+        self._drops_cr: bool | None = False if reading.exact or reading.is_text else None
+        """Whether plain lines lose a CR at their end; None: the first line decides."""
+        self._number = 0
+
+    @property
+    def is_new(self) -> bool:
+        """Whether `feed` has had no bytes yet."""
+        return not self._begun and not self._head
+
+    def feed(self, chunk: bytes) -> Iterator[list[bytes]]:
+        """Yield the lines that a chunk completes. Raises RowError for a wrong line, after the lines before it."""
+        if not self._begun:
+            self._head += chunk
+            if not self._begin(final=False):
+                return
+            chunk, self._head = self._head, b""
+        yield from self._cut(chunk, final=False)
+
+    def end(self) -> Iterator[list[bytes]]:
+        """Yield the last line, at the end of the file, if it has no line end. Raises RowError."""
+        if not self._begun:
+            self._begin(final=True)
+        yield from self._cut(self._head, final=True)
+        if self._rest:
+            if self._number == 0 and not self._reading.is_text and not self._reading.exact:
+                self._report_lone_cr()
+            yield self._finished([bytes(self._rest)], final=True)
+
+    # -- encoding ----------------------------------------------------------------------------------------------------
+
+    def _begin(self, *, final: bool) -> bool:
+        """Find out the encoding, and remove the byte order mark. Returns False if that needs more bytes."""
+        reading, head = self._reading, self._head
+        if reading.exact and reading.encoding is None:
+            self._begun = True
+            return True
+        is_short = len(head) < 4 and b"\n" not in head and reading.is_text
+        if not final and (is_short or any(mark != head and mark.startswith(head) for mark in _MARKS)):
+            return False
+        mark = next((mark for mark in _MARKS if head.startswith(mark)), b"")
+        codec = reading.encoding or _MARKS.get(mark, "")
+        if reading.encoding is not None:
+            if not _MARKS.get(mark, "?").startswith(codec):
+                mark = b""  # in the user's encoding, these bytes are characters
+            elif codec in ("utf-16", "utf-32"):
+                codec = _MARKS[mark]
+            codec = {"utf-16": "utf-16-le", "utf-32": "utf-32-le"}.get(codec, codec)
+        elif reading.is_text:
+            codec = codec or self._of_unmarked(head)
+        elif mark and mark != UTF8_MARK:
+            is_meant = _is_text(head[len(mark) :], codec, final=final)
+            if is_meant is None:
+                return False
+            if not is_meant:
+                mark, codec = b"", ""
+        if mark and reading.encoding is None and not (reading.is_text and mark == UTF8_MARK):
+            kept = "" if reading.is_text else "; --exact leaves every byte as it is"
+            self._note(f"read as {codec.upper()}, as its byte order mark says{kept}")
+        if codec and not (codec == "utf-8" and reading.encoding is None):
+            self._decoder = codecs.getincrementaldecoder(codec)()
+            self._codec = codec
+        self._head = head[len(mark) :]
+        self._is_marked = bool(mark)
+        self._begun = True
+        return True
+
+    def _of_unmarked(self, head: bytes) -> str:
+        """Return the encoding of text without a byte order mark; empty: UTF-8. Raises RowError for an archive.
+
+        Only text in UTF-16 has NUL bytes: every other byte of Latin letters.
+        """
+        for begin, what in _ARCHIVES.items():
+            if head.startswith(begin):
+                raise RowError(f"this is {what}, no text: save it as CSV (UTF-8), or unpack it", 1)
+        codec = {(False, True): "utf-16-le", (True, False): "utf-16-be"}.get(
+            (head[:1] == b"\0", head[1:2] == b"\0"), ""
+        )
+        if codec:
+            self._note(f"read as {codec.upper()}: every other byte is 0")
+        return codec
+
+    def _decoded(self, chunk: bytes, *, final: bool) -> tuple[bytes, RowError | None]:
+        """Return a chunk as UTF-8, up to the first bytes that cannot be decoded, and the error for these bytes."""
+        if self._decoder is None:
+            return chunk, None
+        try:
+            return self._decoder.decode(chunk, final).encode(), None
+        except UnicodeDecodeError as error:
+            good = error.object[: error.start].decode(self._codec, errors="ignore").encode()
+            return good, RowError(f"no {self._codec.upper()}: {error.reason}; --encoding says what it is")
+
+    # -- line ends ---------------------------------------------------------------------------------------------------
+
+    def _cut(self, chunk: bytes, *, final: bool) -> Iterator[list[bytes]]:
+        chunk, fault = self._decoded(chunk, final=final)
+        searched = len(self._rest)
+        self._rest += chunk  # only what is new is looked at: a long line comes in many chunks
+        if self._end is None:
+            self._end = _line_end(self._rest, self._searched, final=final or fault is not None)
+            if kept := chunk.rstrip(b"\r"):
+                self._searched = searched + len(kept)
+            searched = 0
+            if self._end == b"\r":
+                self._note("its lines end in CR, as on old Macs")
+        if self._end and self._rest.find(self._end, searched) >= 0:
+            *lines, rest = bytes(self._rest).split(self._end)
+            self._rest = bytearray(rest)
+            finished = self._finished(lines)
+            self._number += len(lines)
+            yield finished
+        if fault is not None:
+            fault.line = self._number + 1
+            raise fault
+        if len(self._rest) > LINE_BYTES_MAX:
+            raise RowError(f"more than {LINE_BYTES_MAX:,} bytes", self._number + 1)
+
+    def _finished(self, lines: list[bytes], *, final: bool = False) -> list[bytes]:
+        if self._drops_cr is None and not final:
+            self._drops_cr = self._is_cr_lf(lines[0])
+        if self._is_marked and not self._reading.is_text:  # files that were joined have a mark each
+            lines = [line.removeprefix(UTF8_MARK) for line in lines]
+        return [line.removesuffix(b"\r") for line in lines] if self._drops_cr else lines
+
+    def _is_cr_lf(self, first: bytes) -> bool:
+        """Whether the first line shows that all end in CR LF."""
+        if not first.endswith(b"\r") or _NO_TEXT.search(first[:-1].decode("latin-1")):
+            return False
+        if self._is_stream and not self._is_marked and self._reading.encoding is None:
+            self._note("its lines end in CR LF, and the CR is sent with them; --encoding utf-8 leaves it out")
+            return False
+        self._note("its lines end in CR LF, and are sent without the CR; --exact leaves every byte as it is")
+        return True
+
+    def _report_lone_cr(self) -> None:
+        text = self._rest.decode("latin-1")
+        if "\r" in text[:-1] and not _NO_TEXT.search(text):
+            self._note("one line with CR in it. If these are line ends, tr '\\r' '\\n' <FILE makes lines of it")
+
+
+def _is_text(head: bytes, codec: str, *, final: bool) -> bool | None:
+    """Whether the bytes after a byte order mark are a line of text; None: there is no line end yet."""
+    is_whole = True
+    try:
+        text = codecs.getincrementaldecoder(codec)().decode(head, final)
+    except UnicodeDecodeError as error:
+        text = head[: error.start].decode(codec)
+        is_whole = False
+    line, end, _ = text.partition("\n")
+    if _NO_TEXT.search(line) or not (end or is_whole):
+        return False
+    if end or (final and not head.endswith(b"\n")):
+        return True
+    return False if final or len(head) > HEAD_BYTES_MAX else None
+
+
+def _line_end(text: bytearray, searched: int, *, final: bool) -> bytes | None:
+    """Return the bytes that end the first line of JSON or CSV; None: the line has not ended yet. A CR alone ends it
+    after a whole row, as on old Macs; else it belongs to a quoted field, or to the blanks of JSON. `searched`: so many
+    bytes at the beginning are known to have no line end."""
+    found = _CR_OR_LF.search(text, searched)
+    if found is None or (found.end() == len(text) and found[0] != b"\n" and not final):
+        return None
+    if found[0] == b"\n" or text[found.end() : found.end() + 1] == b"\n":
+        return b"\n"
+    return b"\r" if _is_whole(bytes(text[: found.start()])) else b"\n"
+
+
+def _is_whole(row: bytes) -> bool:
+    if not row.lstrip().startswith((b"{", b"[")):
+        return row.count(b'"') % 2 == 0
+    try:
+        json.loads(row)
+    except ValueError:
+        return False
+    return True

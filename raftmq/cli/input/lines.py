@@ -1,0 +1,182 @@
+"""Reads the lines of files and of standard input as they arrive, without blocking the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import gzip
+import io
+import os
+import threading
+import zlib
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+
+from raftmq.cli import output
+from raftmq.cli.exits import CommandError, ExitCode
+from raftmq.cli.input.line_splitter import Lines, Note, Reading, RowError, check_utf8
+
+STDIN = Path("-")
+CHUNK_BYTES = 64 * 1024
+_CHUNKS_AHEAD = 16
+_GZIP = b"\x1f\x8b\x08"
+
+Unreadable = (OSError, EOFError, zlib.error)
+"""Errors that reading a file raises, packed or not."""
+Item = bytes | Exception | None
+
+
+async def read_lines(files: Sequence[Path], reading: Reading | None = None) -> AsyncIterator[list[bytes]]:
+    """Yield lines without their ends, those of a chunk at a time. Raises CommandError, also for a line that is too long
+    for any topic: a file without line ends must not fill the memory."""
+    reading = reading or Reading()
+    for file in files:
+        is_known_text = reading.is_text or reading.encoding is not None
+        unpacks = not reading.exact and (is_known_text or file.suffix.lower() == ".gz")
+        if is_known_text and file != STDIN and file.is_file():
+            await _check_encoding(file, reading, unpacks=unpacks)
+        note = noting(file)
+        lines = Lines(reading, note, is_stream=file == STDIN)
+        try:
+            async for chunk in _chunks(file, unpacks=unpacks, note=note):
+                if not (unpacks or reading.exact) and lines.is_new and chunk.startswith(_GZIP):
+                    note("this begins as gzip does, and is sent as it is; gunzip -c unpacks it")
+                for found in lines.feed(chunk):
+                    yield found
+            for found in lines.end():
+                yield found
+        except RowError as error:
+            raise faulty(file, error) from None
+
+
+async def _check_encoding(file: Path, reading: Reading, *, unpacks: bool) -> None:
+    """Raise CommandError if the encoding is wrong, before any line is sent. It shows at the first accent, which may be
+    thousands of rows down, and the user would send these rows again with the right encoding."""
+    lines = Lines(reading, lambda _: None)
+    number = 0
+    try:
+        async for chunk in _chunks(file, unpacks=unpacks):
+            for found in lines.feed(chunk):
+                check_utf8(found, number)
+                number += len(found)
+        for found in lines.end():
+            check_utf8(found, number)
+    except RowError as error:
+        raise faulty(file, error) from None
+
+
+def noting(file: Path) -> Note:
+    """Return a function that prints notes about how a file is read."""
+    return lambda said: output.notice(f"{file}: {said}")
+
+
+def faulty(file: Path, error: RowError, line: int | None = None) -> CommandError:
+    """Return the error with its file and line; `line` is the line that was read last."""
+    at = error.line or line
+    return CommandError(f"{file}{'' if at is None else f', line {at}'}: {error}", code=ExitCode.USAGE)
+
+
+def is_interactive(files: Sequence[Path]) -> bool:
+    """Whether a person types the lines."""
+    return STDIN in files and os.isatty(0)
+
+
+def chunks(read: Callable[[int], bytes], *, unpacks: bool, note: Note = lambda _: None) -> Iterator[bytes]:
+    """Yield what `read` returns, unpacked if `unpacks` is set and it begins as gzip does. Raises `Unreadable`."""
+    head = b""
+    while unpacks and len(head) < len(_GZIP) and _GZIP.startswith(head) and (more := read(CHUNK_BYTES)):
+        head += more
+    if head.startswith(_GZIP):
+        note("it is packed, and read as what gzip unpacks")
+        with gzip.GzipFile(fileobj=_Joined(head, read)) as packed:
+            while chunk := packed.read1(CHUNK_BYTES):
+                yield chunk
+        return
+    if head:
+        yield head
+    while chunk := read(CHUNK_BYTES):
+        yield chunk
+
+
+class _Joined:
+    """A stream whose first bytes were read already. `read` returns what is there, and does not wait for more."""
+
+    def __init__(self, head: bytes, read: Callable[[int], bytes]) -> None:
+        self._head = head
+        self._read = read
+
+    def read(self, size: int, /) -> bytes:
+        found = self._head[:size] or self._read(size)
+        self._head = self._head[size:]
+        return found
+
+    def seek(self, _: int, /) -> int:
+        raise io.UnsupportedOperation
+
+
+async def _chunks(file: Path, *, unpacks: bool, note: Note = lambda _: None) -> AsyncIterator[bytes]:
+    """Yield the chunks of a file, which a thread reads ahead: event loops cannot wait for regular files. It is a daemon
+    that reads the bare descriptor, so that the program can end without waiting for the user to press Enter."""
+    try:
+        descriptor = 0 if file == STDIN else os.open(file, os.O_RDONLY | os.O_CLOEXEC)
+    except OSError as error:
+        raise _unreadable(file, error) from error
+    ahead = _Ahead()
+    thread = threading.Thread(target=_pump, args=(descriptor, unpacks, note, ahead), name=f"read {file}", daemon=True)
+    thread.start()
+    try:
+        while (item := await ahead.get()) is not None:
+            if isinstance(item, Exception):
+                raise _unreadable(file, item) from item
+            yield item
+    finally:
+        ahead.leave()
+
+
+class _Ahead:
+    """A queue from the thread that reads to the event loop, with room for 16 chunks."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._items: asyncio.Queue[Item] = asyncio.Queue()
+        self._room = threading.Semaphore(_CHUNKS_AHEAD)
+        self._is_left = False
+
+    def put(self, item: Item) -> bool:
+        """Wait for room, then add an item. Returns False if no more items are needed. Called by the thread."""
+        self._room.acquire()
+        if self._is_left:
+            return False
+        try:
+            self._loop.call_soon_threadsafe(self._items.put_nowait, item)
+        except RuntimeError:  # the loop is closed
+            return False
+        return True
+
+    async def get(self) -> Item:
+        item = await self._items.get()
+        self._room.release()
+        return item
+
+    def leave(self) -> None:
+        """Let the thread stop, because no more items are needed."""
+        self._is_left = True
+        self._room.release()
+
+
+def _pump(descriptor: int, unpacks: bool, note: Note, ahead: _Ahead) -> None:
+    try:
+        for chunk in chunks(partial(os.read, descriptor), unpacks=unpacks, note=note):
+            if not ahead.put(chunk):
+                return
+        ahead.put(None)
+    except Unreadable as error:
+        ahead.put(error)
+    finally:
+        if descriptor != 0:
+            os.close(descriptor)
+
+
+def _unreadable(file: Path, error: Exception) -> CommandError:
+    reason = error.strerror if isinstance(error, OSError) else None
+    return CommandError(f"{file} cannot be read: {reason or error}", code=ExitCode.USAGE)

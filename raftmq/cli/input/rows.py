@@ -1,0 +1,130 @@
+"""Makes records of lines: plain text, JSON objects, or CSV rows under a header."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import field
+from typing import Literal, NamedTuple
+
+from raftmq.cli.input.csv_reader import CsvTable
+from raftmq.cli.input.line_splitter import UTF8_MARK, Note, Reading, RowError, bytes_of, shown, text_of
+from raftmq.common.frozen import frozen
+
+Row = tuple[bytes | None, bytes | None]
+"""Key and value. Without a value: the deletion of the key."""
+InputFormat = Literal["text", "json", "csv"]
+
+
+class Parser(NamedTuple):
+    """Makes records of the lines of one file. Both functions raise RowError."""
+
+    take: Callable[[bytes], list[Row]]
+    """Reads the next line, and returns the records that it completes."""
+    end: Callable[[], list[Row]] = list
+    """Returns the last records, at the end of the file."""
+
+
+@frozen
+class Input:
+    """How the user describes the lines of files."""
+
+    form: InputFormat = "text"
+    key: str | None = None
+    """The field or column that is the key."""
+    separator: bytes = b""
+    """Separates key and value in a line of text; empty: lines have no keys."""
+    delimiter: str | None = None
+    """Separates the fields of CSV; None: the first rows decide."""
+    reading: Reading = field(default_factory=Reading)
+    deletes: bool = False
+    """Each line of text is a key that is to be deleted."""
+
+    def parser(self, note: Note = lambda _: None) -> Parser:
+        """Make a parser for one file. `note` takes messages for the user."""
+        exact = self.reading.exact
+        match self.form:
+            case "text" if self.deletes:
+                return Parser(lambda line: [(line, None)] if line else [])
+            case "text":
+                return Parser(lambda line: [split(line, self.separator)])
+            case "json":
+                return Parser(lambda line: _json_rows(line, self.key, exact=exact))
+            case "csv":
+                table = CsvTable(self.key, self.delimiter, exact=exact, note=note)
+                return Parser(lambda line: _csv_rows(table, table.take(line)), lambda: _csv_rows(table, table.end()))
+
+
+def separator_of(text: str) -> bytes:
+    r"""Parse ``--key-separator``: ``\t`` is a tab, as in other tools."""
+    return bytes_of(text.replace("\\t", "\t"))
+
+
+def split(line: bytes, separator: bytes) -> Row:
+    """Split a line into key and value; a line without the separator has no key."""
+    if separator:
+        key, found, value = line.partition(separator)
+        if found:
+            return key, value
+    return None, line
+
+
+def json_fields(line: bytes) -> dict[str, object]:
+    """Parse the JSON object of a line. Raises RowError."""
+    try:
+        fields = json.loads(line)
+    except UnicodeDecodeError:
+        text_of(line)  # says what is wrong
+        raise
+    except ValueError as error:
+        if line.startswith(b"["):
+            raise _array() from None
+        goes_on = line.startswith(b"{") and isinstance(error, json.JSONDecodeError) and error.pos >= len(error.doc) - 1
+        hint = "; the object must stand on one line: jq -c . FILE makes such lines" if goes_on else ""
+        raise RowError(f"no JSON ({error}){hint}") from None
+    if isinstance(fields, list):
+        raise _array()
+    if not isinstance(fields, dict):
+        raise RowError("each line must be a JSON object")
+    return fields
+
+
+def _array() -> RowError:
+    return RowError("an array, and each line must be a JSON object: jq -c '.[]' FILE makes such lines")
+
+
+def _key(value: object) -> bytes | None:
+    """Return a field as a key: text as it is, other values as JSON writes them; null is no key."""
+    if value is None:
+        return None
+    text = value if isinstance(value, str) else json.dumps(value, separators=(",", ":"), ensure_ascii=False)
+    try:
+        return text.encode()
+    except UnicodeEncodeError:
+        raise RowError(f"the key {json.dumps(text)} is no text: a surrogate stands alone") from None
+
+
+def _json_rows(line: bytes, key: str | None, *, exact: bool) -> list[Row]:
+    """Make a line the value of a record, byte for byte."""
+    line = line.strip()
+    if not exact:
+        line = line.removeprefix(UTF8_MARK)  # in the middle of a file too, where files were joined
+    if not line:
+        return []
+    fields = json_fields(line)
+    if key is None:
+        return [(None, line)]
+    if key not in fields:
+        raise RowError(f"there is no field '{key}' among {shown(fields)}")
+    return [(_key(fields[key]), line)]
+
+
+def _csv_rows(table: CsvTable, rows: list[dict[str, str]]) -> list[Row]:
+    """Make each row a JSON object with the names of the header."""
+    return [
+        (
+            None if table.key is None else row[table.key].encode(),
+            json.dumps(row, separators=(",", ":"), ensure_ascii=False).encode(),
+        )
+        for row in rows
+    ]

@@ -1,0 +1,354 @@
+"""Parts of the blocking client: ``client.sync.admin`` and the like, and a queue's message.
+
+Each method is named once more here, in a line: that is how type checkers and editors know it, with its parameters and
+its result.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager
+from functools import wraps
+from typing import TYPE_CHECKING, Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, Self, TypeVar, cast
+
+from raftmq.client._net.event_loop import LoopThread
+from raftmq.client.access_rules import Users
+from raftmq.client.admin import Admin
+from raftmq.client.client import Client
+from raftmq.client.cluster import Cluster
+from raftmq.client.exchanges import Exchanges
+from raftmq.client.groups import Groups
+from raftmq.client.monitoring import Monitoring
+from raftmq.client.plans import Plans
+from raftmq.client.queue_admin import Queues
+from raftmq.client.queue_message import QueueMessage
+from raftmq.client.tracing import processing
+from raftmq.client.transaction_admin import Transactions
+
+P = ParamSpec("P")
+R = TypeVar("R")
+Inner = TypeVar("Inner")
+Block = TypeVar("Block", bound=AbstractAsyncContextManager[Any])
+
+
+class Outer(Protocol):
+    """An object of the blocking client, around one of the asynchronous client."""
+
+    @property
+    def _inner(self) -> Any: ...
+
+    @property
+    def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
+        """Waits for the result of a coroutine. Raises RuntimeError where the object is not open."""
+
+
+def waited(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, R]]) -> Callable[Concatenate[Any, P], R]:
+    """A method that calls `method` of the asynchronous object and waits for its result."""
+
+    @wraps(method)
+    def call(outer: Outer, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        run = outer._run
+        return cast(R, run(method(outer._inner, *args, **kwargs)))
+
+    return call
+
+
+class Facade(Generic[Block]):
+    """A producer or consumer, opened and closed on the client's loop."""
+
+    _what: ClassVar[str]
+
+    def __init__(self, thread: LoopThread, inner: Block) -> None:
+        self._client_thread = thread
+        self._inner: Block = inner
+        self._was_opened = self._open = False
+
+    @property
+    def _thread(self) -> LoopThread:
+        """The client's thread, for methods that need this object open. Raises RuntimeError if it never was."""
+        if not self._was_opened:
+            raise RuntimeError(f"the {self._what} is not open: use it inside `with`")
+        return self._client_thread
+
+    @property
+    def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
+        return self._thread.run
+
+    def open(self) -> Self:
+        """Open this object without a ``with`` block, for a program that has no place for one. Call `close` at its
+        end."""
+        return self.__enter__()
+
+    def __enter__(self) -> Self:
+        self._was_opened = True  # set before opening: callbacks may be called at once
+        try:
+            self._client_thread.run(self._inner.__aenter__())
+        except BaseException:
+            self._was_opened = False
+            raise
+        self._open = True
+        return self
+
+    def __exit__(self, *raised: Any) -> None:
+        self._open = False
+        if self._client_thread.is_here:  # else this is a child after fork(), and the parent still uses the object
+            self._client_thread.run(self._inner.__aexit__(*raised))
+
+    def close(self) -> None:
+        self.__exit__(None, None, None)
+
+
+def named(inner: Inner, name: str) -> Inner:
+    """`inner`, whose coroutines are named after the call that the program should make instead: if a coroutine is not
+    awaited, Python's warning shows its name, and nothing else."""
+    return cast(Inner, _Named(inner, name))
+
+
+class _Named:
+    """See `named`."""
+
+    def __init__(self, inner: object, name: str) -> None:
+        self._inner = inner
+        self._name = name
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._inner, name)
+        if not inspect.iscoroutinefunction(found):
+            return found
+        method = f"{self._name}.{name}"
+
+        @wraps(found)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            work = found(*args, **kwargs)
+            work.__qualname__ = f"client.{method}: call client.sync.{method}(...), or client.run(client.{method}(...));"
+            return work
+
+        return call
+
+    def __dir__(self) -> Iterable[str]:
+        return dir(self._inner)
+
+    def __repr__(self) -> str:
+        return f"<client.{self._name}>"
+
+
+class _Part(Generic[Inner]):
+    """A part of the client, whose methods wait for their results."""
+
+    def __init__(self, inner: Inner, thread: LoopThread) -> None:
+        self._inner = inner
+        self._run = thread.run
+
+    def __repr__(self) -> str:
+        return f"<client.sync.{type(self._inner).__name__.lower()}>"
+
+
+class BlockingAdmin(_Part[Admin]):
+    """See `Admin`."""
+
+    create_topic = waited(Admin.create_topic)
+    create_topics = waited(Admin.create_topics)
+    alter_topic = waited(Admin.alter_topic)
+    delete_topic = waited(Admin.delete_topic)
+    delete_records = waited(Admin.delete_records)
+    list_topics = waited(Admin.list_topics)
+    describe_topic = waited(Admin.describe_topic)
+    describe_producers = waited(Admin.describe_producers)
+    set_quota = waited(Admin.set_quota)
+    delete_quota = waited(Admin.delete_quota)
+    list_quotas = waited(Admin.list_quotas)
+    add_rules = waited(Admin.add_rules)
+    remove_rules = waited(Admin.remove_rules)
+    list_rules = waited(Admin.list_rules)
+    grant_role = waited(Admin.grant_role)
+
+
+class BlockingCluster(_Part[Cluster]):
+    """See `Cluster`."""
+
+    describe = waited(Cluster.describe)
+    survey = waited(Cluster.survey)
+    nodes = waited(Cluster.nodes)
+    server_info = waited(Cluster.server_info)
+    list_replicas = waited(Cluster.list_replicas)
+    transfer_leader = waited(Cluster.transfer_leader)
+    add_node = waited(Cluster.add_node)
+    drain_node = waited(Cluster.drain_node)
+    remove_node = waited(Cluster.remove_node)
+    repair_node = waited(Cluster.repair_node)
+    move_replica = waited(Cluster.move_replica)
+    raise_version = waited(Cluster.raise_version)
+    operation = waited(Cluster.operation)
+    operations = waited(Cluster.operations)
+    cancel_operation = waited(Cluster.cancel_operation)
+    wait = waited(Cluster.wait)
+    balance = waited(Cluster.balance)
+    recover = waited(Cluster.recover)
+
+
+class BlockingExchanges(_Part[Exchanges]):
+    """See `Exchanges`."""
+
+    declare = waited(Exchanges.declare)
+    delete = waited(Exchanges.delete)
+    bind = waited(Exchanges.bind)
+    unbind = waited(Exchanges.unbind)
+    list = waited(Exchanges.list)
+    trace = waited(Exchanges.trace)
+
+    @property
+    def version(self) -> int:
+        return self._inner.version
+
+
+class BlockingGroups(_Part[Groups]):
+    """See `Groups`."""
+
+    list = waited(Groups.list)
+    describe = waited(Groups.describe)
+    committed = waited(Groups.committed)
+    commit_offsets = waited(Groups.commit_offsets)
+    reset = waited(Groups.reset)
+    delete = waited(Groups.delete)
+    delete_offsets = waited(Groups.delete_offsets)
+
+
+class BlockingMonitoring(_Part[Monitoring]):
+    """See `Monitoring`."""
+
+    explain_cluster = waited(Monitoring.explain_cluster)
+    explain_partition = waited(Monitoring.explain_partition)
+    explain_group = waited(Monitoring.explain_group)
+    explain_queue = waited(Monitoring.explain_queue)
+    explain_node = waited(Monitoring.explain_node)
+    explain_operation = waited(Monitoring.explain_operation)
+    trace_record = waited(Monitoring.trace_record)
+    search_records = waited(Monitoring.search_records)
+
+
+class BlockingPlans(_Part[Plans]):
+    """See `Plans`."""
+
+    make = waited(Plans.make)
+    apply = waited(Plans.apply)
+
+
+class BlockingQueues(_Part[Queues]):
+    """See `Queues`."""
+
+    set_group = waited(Queues.set_group)
+    alter_group = waited(Queues.alter_group)
+    delete_group = waited(Queues.delete_group)
+    list_groups = waited(Queues.list_groups)
+    list_temporary = waited(Queues.list_temporary)
+    describe_group = waited(Queues.describe_group)
+    peek = waited(Queues.peek)
+    receive = waited(Queues.receive)
+    settle = waited(Queues.settle)
+    extend = waited(Queues.extend)
+    redrive = waited(Queues.redrive)
+    drop_parked = waited(Queues.drop_parked)
+    find_processed = waited(Queues.find_processed)
+    purge = waited(Queues.purge)
+    seek = waited(Queues.seek)
+    resume = waited(Queues.resume)
+    cancel_scheduled = waited(Queues.cancel_scheduled)
+
+
+class BlockingTransactions(_Part[Transactions]):
+    """See `Transactions`."""
+
+    list = waited(Transactions.list)
+    describe = waited(Transactions.describe)
+    abort = waited(Transactions.abort)
+
+
+class BlockingUsers(_Part[Users]):
+    """See `Users`."""
+
+    add = waited(Users.add)
+    set_password = waited(Users.set_password)
+    delete = waited(Users.delete)
+    add_key = waited(Users.add_key)
+    withdraw_key = waited(Users.withdraw_key)
+    list_keys = waited(Users.list_keys)
+    list = waited(Users.list)
+    who_am_i = waited(Users.who_am_i)
+
+
+class WaitingParts:
+    """``client.sync``: the same methods, each of which waits for its result and returns it."""
+
+    def __init__(self, client: Client, thread: LoopThread) -> None:
+        self.admin = BlockingAdmin(client.admin, thread)
+        self.cluster = BlockingCluster(client.cluster, thread)
+        self.exchanges = BlockingExchanges(client.exchanges, thread)
+        self.groups = BlockingGroups(client.groups, thread)
+        self.monitoring = BlockingMonitoring(client.monitoring, thread)
+        self.plans = BlockingPlans(client.plans, thread)
+        self.queues = BlockingQueues(client.queues, thread)
+        self.transactions = BlockingTransactions(client.transactions, thread)
+        self.users = BlockingUsers(client.users, thread)
+
+
+class BlockingMessage:
+    """A message of a queue; see `QueueMessage`, whose fields and methods it has. In a coroutine that runs on the
+    client's own thread, its methods are to be awaited, as those of `QueueMessage`."""
+
+    topic: str
+    group: str
+    partition: int
+    offset: int
+    token: bytes
+    key: bytes | None
+    value: bytes | None
+    headers: tuple[tuple[str, bytes], ...]
+    timestamp_ms: int | None
+    append_time_ms: int
+    first_delivery_time_ms: int | None
+    time_ms: int
+    attempt: int
+    failures: int
+    is_settled: bool
+    lease_left_ms: int
+
+    ack = waited(QueueMessage.ack)
+    ack_and_publish = waited(QueueMessage.ack_and_publish)
+    release = waited(QueueMessage.release)
+    retry = waited(QueueMessage.retry)
+    park = waited(QueueMessage.park)
+    extend = waited(QueueMessage.extend)
+
+    def __init__(self, thread: LoopThread, inner: QueueMessage) -> None:
+        self._thread = thread
+        self._inner = inner
+
+    @property
+    def inner(self) -> QueueMessage:
+        """The message on the client's own thread."""
+        return self._inner
+
+    @property
+    def _run(self) -> Callable[[Coroutine[Any, Any, Any]], Any]:
+        return (lambda work: work) if self._thread.is_current else self._thread.run
+
+    if not TYPE_CHECKING:  # the fields are declared above
+
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self._inner, name)
+
+    def __dir__(self) -> Iterable[str]:
+        return {*super().__dir__(), *type(self).__annotations__}
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    def __enter__(self) -> Self:
+        self._processing = processing(self._inner)  # in this thread, where the program works
+        self._processing.__enter__()
+        return self
+
+    def __exit__(self, *raised: Any) -> None:
+        self._processing.__exit__(*raised)
+        self._thread.run(self._inner.__aexit__(*raised))

@@ -1,0 +1,1 @@
+"""Private: fetching, group membership and offset commits for consumers."""

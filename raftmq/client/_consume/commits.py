@@ -1,0 +1,540 @@
+"""Offsets of a consumer group: where its members read, and commits by members and by programs that are no members."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from raftmq.client._consume.fetcher import PartitionFetcher
+from raftmq.client._consume.membership import Assignment, CoordinatorCalls, Membership, Partition, to_proto
+from raftmq.client._net.event_loop import is_cancelled
+from raftmq.client._net.router import Router
+from raftmq.client.consumer import list_offsets
+from raftmq.client.retry import OutcomeTracker
+from raftmq.client.types import ConsumedBatch, ConsumedRecord, PartitionOffsets
+from raftmq.common import grpc_status
+from raftmq.errors import (
+    FencedMember,
+    GroupNotEmpty,
+    InvalidArgument,
+    NotFound,
+    OffsetOutOfRange,
+    PreconditionFailed,
+    RaftmqError,
+    StaleMember,
+    UnknownMember,
+)
+from raftmq.v1 import groups_pb2, types_pb2
+
+_log = logging.getLogger("raftmq.client.commits")
+
+CommitMode = Literal["after", "before", "manual", "none"]
+GroupStart = Literal["earliest", "latest", "error"]
+RebalanceCallback = Callable[[Sequence[Partition]], object]
+"""Called with (topic, partition) pairs; may be asynchronous."""
+
+BEGIN_WITHIN_MS = 5_000
+"""How long the search for starting offsets waits for partitions without a leader: an election is over by then."""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupSettings:
+    """See `Client.consumer`."""
+
+    commit: CommitMode
+    commit_interval_ms: int
+    start: GroupStart
+    timeout_ms: int
+    revoke_wait_ms: int
+    """How long giving up a partition waits until the program has processed its current record."""
+    on_assigned: RebalanceCallback | None = None
+    on_revoked: RebalanceCallback | None = None
+    on_lost: RebalanceCallback | None = None
+
+
+@dataclass(slots=True)
+class Owned:
+    """A partition that this member reads."""
+
+    key: Partition
+    fetcher: PartitionFetcher
+    done: int
+    """The offset after the last processed record."""
+    topic_id: int = 0
+    is_leaving: bool = False
+    """No more of its records are returned to the program."""
+    is_lost: bool = False
+    """Another member may read the partition already: commits of this member are refused."""
+    is_revoked: bool = False
+    """``on_revoked`` was called for the partition."""
+    batch: ConsumedBatch | None = None
+    pending: deque[ConsumedRecord] = field(default_factory=deque)
+    """Records of `batch` that were not yet returned to the program."""
+    pending_end: int = 0
+    """The offset after `batch`."""
+    begun: int = 0
+    """With commit "before": the offset that is committed. Only records below it may be returned to the program."""
+    committed: int = -1
+    """The committed offset, as known when this member lost the partition; -1: none."""
+    former: Owned | None = None
+    """This member's state of the partition when it lost it. Nobody has committed an offset of it since."""
+    held: int | None = None
+    """The records from this offset on belong to a transaction that is open."""
+
+    @property
+    def settled(self) -> int:
+        """The offset up to which this member has processed the partition, whatever becomes of an open transaction."""
+        return self.done if self.held is None else self.held
+
+    def stays(self, wanted: int | None) -> bool:
+        """Whether this member goes on reading the partition. `wanted`: the id of its topic, if the partition is
+        assigned now. A partition that was to be given up is given up, and then begun again."""
+        return not self.is_leaving and self.topic_id == wanted
+
+    def after_next(self) -> int:
+        """The offset after the next record, or after the batch if the next record is its last."""
+        return self.pending[0].offset + 1 if len(self.pending) > 1 else self.pending_end
+
+    def fill(self) -> bool:
+        """Whether there is a record to return to the program. Raises the error that ended the fetching."""
+        if self.pending:
+            return True
+        try:
+            batch = self.fetcher.take()
+            while batch is not None and batch.records[-1].offset < self.done:
+                batch = self.fetcher.take()
+        except NotFound:
+            return False  # the topic was deleted: the answer to the next heartbeat no longer assigns the partition
+        if batch is None:
+            # All fetched records are processed. Records that were removed before they were read are skipped, and are
+            # not reported as missed again.
+            self.done = max(self.done, self.fetcher.passed_to)
+            return False
+        if batch.records[0].offset < self.done:
+            records = tuple(record for record in batch.records if record.offset >= self.done)
+            batch = replace(batch, records=records)
+        self.batch, self.pending_end = batch, batch.next_offset
+        self.pending.extend(batch.records)
+        return True
+
+    def go_on_from(self, former: Owned) -> None:
+        """Skip the records that this member processed before it lost the partition."""
+        self.former = former
+        self.done = max(self.done, former.settled)
+
+
+class Pauses:
+    """The partitions that the program has paused: none of their records are returned."""
+
+    def __init__(self) -> None:
+        self._are_all = False
+        """Whether partitions that are assigned later are paused, too."""
+        self._named: set[Partition] = set()
+
+    def __contains__(self, key: Partition) -> bool:
+        return self._are_all or key in self._named
+
+    def add(self, partitions: Collection[Partition]) -> None:
+        """Pause `partitions`. Empty: all."""
+        self._named.update(partitions)
+        self._are_all = self._are_all or not partitions
+
+    def end(self, partitions: Collection[Partition], assigned: Iterable[Partition]) -> None:
+        """Resume `partitions`. Empty: all. If all were paused, the others of `assigned` stay paused."""
+        if self._are_all:
+            self._named.update(assigned)
+        self._are_all = False
+        self._named.difference_update(partitions or tuple(self._named))
+
+    def forget(self, partitions: Collection[Partition]) -> None:
+        """`partitions` are no longer assigned."""
+        self._named.difference_update(partitions)
+
+
+def expect_read(
+    partitions: Iterable[Partition], owned: Mapping[Partition, Owned], hand: Owned | None, topic_ids: Assignment
+) -> None:
+    """Raises StaleMember, as the coordinator would, for partitions that this member does not read (any more); also for
+    the partition of the current record (`hand`), if this member has lost the partition and begun it again since it read
+    the record: the partition may now even belong to another topic of the same name. `topic_ids` has the topics that
+    the offsets came from, as far as they are known."""
+    for key in partitions:
+        if key in owned and topic_ids.get(key, owned[key].topic_id) != owned[key].topic_id:
+            raise StaleMember(f"topic {key[0]} has been deleted and created again", field="offsets")
+        is_older = hand is not None and hand.key == key and hand.is_lost
+        if key not in owned or owned[key].is_lost or is_older:
+            raise StaleMember(f"this consumer does not read {key[0]}/{key[1]} (any more)", field="offsets")
+
+
+Ends = Mapping[int, Mapping[int, int | None]]
+"""High watermarks by topic id and partition; None: the partition's leader did not answer."""
+
+
+async def _bounds(
+    router: Router, settings: GroupSettings, topic: str, topic_id: int, partitions: Sequence[int]
+) -> tuple[dict[int, PartitionOffsets], RaftmqError | None]:
+    """The bounds of the partitions that have a leader; and the error of the others, if there are any."""
+    bounds: dict[int, PartitionOffsets] = {}
+    within_ms = min(settings.timeout_ms, BEGIN_WITHIN_MS)
+    try:
+        await list_offsets(router, topic, partitions, topic_id=topic_id, timeout_ms=within_ms, found=bounds)
+    except RaftmqError as error:
+        if not error.retriable:
+            raise
+        return bounds, error
+    return bounds, None
+
+
+async def ends_of(router: Router, settings: GroupSettings, topics: Iterable[str]) -> Ends:
+    """The present high watermarks of the partitions of `topics`. Raises UnknownTopic."""
+    await router.refresh_quietly()  # an unknown partition would be taken for a partition that is created later
+    ends: dict[int, dict[int, int | None]] = {}
+    for name in topics:
+        topic = await router.metadata.topic(name)
+        numbers = [partition.partition for partition in topic.partitions]
+        bounds, _ = await _bounds(router, settings, name, topic.topic_id, numbers)
+        ends[topic.topic_id] = {
+            partition: bounds[partition].high_watermark if partition in bounds else None for partition in numbers
+        }
+    return ends
+
+
+async def starting_offsets(
+    router: Router,
+    settings: GroupSettings,
+    committed: Mapping[Partition, int],
+    wanted: Assignment,
+    ends: Ends | None = None,
+) -> dict[Partition, int]:
+    """The offsets at which to begin reading: those in `committed`; for other partitions, as ``settings.start`` says.
+    Partitions without a leader are left out, so that the others need not wait for them. Raises OffsetOutOfRange where
+    an offset is missing and ``settings.start`` is "error", and the last error where no partition has an offset.
+
+    "latest" is the high watermark at the time when `ends` were read: no record that was appended since is missed.
+    Partitions that were created since are read from their first record on.
+    """
+    starts = {key: committed[key] for key in sorted(wanted) if key in committed}
+    missing = sorted(wanted.keys() - starts.keys())
+    if missing and settings.start == "error":
+        raise OffsetOutOfRange(f"nothing is committed for {missing}, and start is 'error'", field="start")
+    unled: RaftmqError | None = None
+    for topic, topic_id in sorted({(key[0], wanted[key]) for key in missing}):
+        numbers = [number for name, number in missing if name == topic]
+        bounds, error = await _bounds(router, settings, topic, topic_id, numbers)
+        unled = error or unled
+        for number, offsets in bounds.items():
+            latest = offsets.high_watermark
+            if ends is not None:
+                known = ends.get(topic_id, {}).get(number, offsets.group_start_offset)
+                latest = latest if known is None else known
+            starts[topic, number] = offsets.group_start_offset if settings.start == "earliest" else latest
+    if unled is not None and not starts:
+        raise unled
+    return starts
+
+
+async def run_callback(callback: RebalanceCallback | None, partitions: Sequence[Partition]) -> None:
+    """Call a callback of the program in the event loop. A plain one is not moved to a thread: it may use what belongs
+    to this one, such as a connection to a database."""
+    if callback is None or not partitions:
+        return
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    try:
+        result = callback(partitions)
+        if (blocked_s := loop.time() - began) > BLOCKED_S:
+            _log.warning(
+                "a callback of the consumer has blocked the event loop for %.1f s, and no heartbeat was sent: make it "
+                "an `async def`, and call what blocks by asyncio.to_thread",
+                blocked_s,
+            )
+        if inspect.isawaitable(result):
+            await result
+    except asyncio.CancelledError as error:
+        if is_cancelled():
+            raise
+        raise RuntimeError("something that a callback of the consumer waited for was cancelled") from error
+
+
+def offsets_of(given: object) -> Mapping[Partition, int]:
+    """The offsets that a program wants to commit: those after a record, or its own. Raises InvalidArgument."""
+    if isinstance(given, ConsumedRecord):
+        return {(given.topic, given.partition): given.offset + 1}
+    if not isinstance(given, Mapping):
+        text = f"a record, or {{(topic, partition): next offset to be read}} is expected, not {given!r}"
+        raise InvalidArgument(text, field="offsets")
+    return given
+
+
+def topic_ids_of(given: object) -> Assignment:
+    """Return the id of the topic that a record was read from, by partition. Plain offsets name no topic id."""
+    if isinstance(given, ConsumedRecord) and given.topic_id:
+        return {(given.topic, given.partition): given.topic_id}
+    return {}
+
+
+CommitMetadata = str | Mapping[Partition, str]
+"""Texts of the program, at most 4,096 bytes each, that are stored with offsets: one for all, or one by partition."""
+METADATA_BYTES_MAX = 4_096
+AFTERWARDS_MS = 5_000
+MOVING_S = 0.2
+BLOCKED_S = 1.0
+"""A callback that has blocked the event loop for longer is logged."""
+
+
+class Commits:
+    """A member's commits. They are sent one after the other, so that an earlier commit never overtakes a later one."""
+
+    def __init__(self, calls: CoordinatorCalls, membership: Membership, timeout_ms: int) -> None:
+        self.committed: dict[Partition, int] = {}
+        """Committed offsets, as far as this member knows them."""
+        self._topic_ids: dict[Partition, int] = {}
+        """Topic ids of the partitions in the last `fetch` of each: this member's commits are for the same topics."""
+        self._calls = calls
+        self._membership = membership
+        self._timeout_ms = timeout_ms
+        self._one = asyncio.Lock()
+
+    async def fetch(self, partitions: Assignment) -> None:
+        """Read the committed offsets of `partitions` into `committed`. Raises UnknownMember and the like."""
+        self._topic_ids.update(partitions)
+        await self._learn(partitions)
+
+    async def _learn(self, partitions: Assignment) -> None:
+        request = groups_pb2.FetchOffsetsRequest(
+            group=self._calls.group,
+            topics=to_proto(partitions.items()),
+            member_id=self._membership.member_id,
+            member_epoch=self._membership.epoch,
+        )
+        with self._reports_refusal(request.member_id):
+            answer = await self._calls.call(lambda node: node.groups.FetchOffsets, request, timeout_ms=self._timeout_ms)
+        for partition in partitions:
+            self.committed.pop(partition, None)
+        for committed in answer.offsets:
+            self.committed[committed.topic, committed.partition] = committed.offset
+
+    async def commit(
+        self, offsets: Mapping[Partition, int], metadata: CommitMetadata = "", *, only_advances: bool = True
+    ) -> dict[Partition, RaftmqError]:
+        """Commit the offsets that are higher than the committed ones, or equal and have metadata; return the errors of
+        refused offsets. Raises the error that refused all of them: UnknownMember, StaleMember, or the last error after
+        the timeout. An error's outcome is that of all attempts.
+
+        `only_advances` False: the program chose the offsets. All are sent, so that those that go back are refused.
+        """
+        beside, topic_ids = _of_each(metadata, offsets), {key: self._topic_ids.get(key, 0) for key in offsets}
+        # Read before the wait for the lock: after it this consumer may be a new member, which never read `offsets`.
+        member_id, member_epoch = self._membership.member_id, self._membership.epoch
+        async with self._one:
+            wanted = dict(offsets)
+            if only_advances:
+                known = self.committed
+                wanted = {
+                    key: offset
+                    for key, offset in offsets.items()
+                    if known.get(key, -1) < offset or (known.get(key) == offset and key in beside)
+                }
+            if not wanted:
+                return {}
+            request = groups_pb2.CommitOffsetsRequest(
+                group=self._calls.group,
+                member_id=member_id,
+                member_epoch=member_epoch,
+                offsets=_to_commit(wanted, beside, topic_ids),
+            )
+            try:
+                with self._reports_refusal(member_id):
+                    refused = await _ask(self._calls, request, self._timeout_ms)
+            except PreconditionFailed as error:
+                if not only_advances or not _goes_back(error):
+                    raise
+                refused = dict.fromkeys(wanted, error)
+            self.committed.update({key: offset for key, offset in wanted.items() if key not in refused})
+            if only_advances and any(map(_goes_back, refused.values())):
+                # An earlier commit, whose answer was lost, has been applied: these offsets are committed already.
+                await self._learn({key: topic_ids[key] for key in refused})
+                refused = {key: error for key, error in refused.items() if not _goes_back(error)}
+            return refused
+
+    async def commit_in(self, transaction: types_pb2.Transaction, offsets: Mapping[Partition, int]) -> None:
+        """Commit offsets that count with `transaction`. Raises the first error, if any of them is refused."""
+        topic_ids = {key: self._topic_ids.get(key, 0) for key in offsets}
+        request = groups_pb2.CommitOffsetsRequest(
+            group=self._calls.group,
+            member_id=self._membership.member_id,
+            member_epoch=self._membership.epoch,
+            offsets=_to_commit(offsets, {}, topic_ids),
+            transaction=transaction,
+        )
+        async with self._one:
+            with self._reports_refusal(request.member_id):
+                raise_first(await _ask(self._calls, request, self._timeout_ms))
+
+    async def commit_afterwards(self, left: Collection[Owned]) -> None:
+        """Commit after the membership has ended: the offsets up to which this consumer has processed partitions, where
+        no offset has been committed since it lost them. Raises GroupNotEmpty where the group has members: they may read
+        the partitions, and then process the records again."""
+        uncommitted = [partition for partition in left if self.committed.get(partition.key, -1) < partition.settled]
+        if not uncommitted:
+            return
+        request = groups_pb2.FetchOffsetsRequest(group=self._calls.group)
+        answer = await self._calls.call(lambda node: node.groups.FetchOffsets, request, timeout_ms=AFTERWARDS_MS)
+        found = {(one.topic, one.partition): one.offset for one in answer.offsets}
+        done = {one.key: one.settled for one in uncommitted if found.get(one.key, -1) == one.committed}
+        if done:
+            topic_ids = {partition.key: partition.topic_id for partition in uncommitted}
+            offsets = _to_commit(done, {}, topic_ids)
+            commit = groups_pb2.CommitOffsetsRequest(group=self._calls.group, offsets=offsets)
+            await _ask(self._calls, commit, AFTERWARDS_MS)
+
+    async def keep(self, done: Callable[[], Mapping[Partition, int]], interval_ms: int) -> None:
+        """Commit the offsets that `done` returns, every `interval_ms`. After a retriable error the next commit tries
+        again; raises errors that another attempt would not mend."""
+        while True:
+            await asyncio.sleep(interval_ms / 1000)
+            try:
+                await self.commit(done())
+            except (UnknownMember, StaleMember, FencedMember, NotFound):
+                continue  # the answer to the next heartbeat says what this member may read
+            except RaftmqError as error:
+                if not error.retriable:
+                    raise
+
+    @contextmanager
+    def _reports_refusal(self, member_id: str) -> Iterator[None]:
+        """Report to the membership when a call is refused because `member_id` is no member."""
+        try:
+            yield
+        except (UnknownMember, FencedMember):
+            self._membership.refused(member_id)
+            raise
+
+
+async def commit_outside(
+    calls: CoordinatorCalls,
+    offsets: Mapping[Partition, int] | ConsumedRecord,
+    metadata: CommitMetadata,
+    timeout_ms: int,
+    transaction: types_pb2.Transaction | None = None,
+) -> dict[Partition, RaftmqError]:
+    """Commit for a program that is no member; return the errors of refused offsets. Raises what refused all of them:
+    GroupNotEmpty, InvalidArgument, or the last error after the timeout. Outcomes are those of all attempts.
+    `transaction`: the offsets count with it."""
+    topic_ids, offsets = topic_ids_of(offsets), offsets_of(offsets)
+    expect_offsets_of(metadata, offsets)
+    beside = _of_each(metadata, offsets)
+    request = groups_pb2.CommitOffsetsRequest(
+        group=calls.group, offsets=_to_commit(offsets, beside, topic_ids), transaction=transaction
+    )
+    return await _ask(calls, request, timeout_ms)
+
+
+async def commit_for_readers(
+    calls: CoordinatorCalls, offsets: Mapping[Partition, int], metadata: CommitMetadata, timeout_ms: int
+) -> dict[Partition, RaftmqError]:
+    """Like `commit_outside`; but where the group has members, each offset is committed in the name of the member that
+    reads the partition, because only that member may commit it. The member continues reading at its own offset."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_ms / 1000
+    while True:
+        try:
+            return await commit_outside(calls, offsets, metadata, timeout_ms)
+        except GroupNotEmpty:
+            refused = await _commit_as_readers(calls, offsets, metadata, timeout_ms)
+        moving = {key for key, error in refused.items() if isinstance(error, StaleMember | UnknownMember)}
+        if not moving or loop.time() + MOVING_S > deadline:
+            return refused
+        await asyncio.sleep(MOVING_S)  # the partitions are on their way to other members
+
+
+async def _commit_as_readers(
+    calls: CoordinatorCalls, offsets: Mapping[Partition, int], metadata: CommitMetadata, timeout_ms: int
+) -> dict[Partition, RaftmqError]:
+    request = groups_pb2.DescribeConsumerGroupRequest(group=calls.group, without_lag=True)
+    group = await calls.call(lambda node: node.groups.DescribeConsumerGroup, request, timeout_ms=timeout_ms)
+    readers = {(described.topic, described.partition): described.member_id for described in group.partitions}
+    read = {topic for member in group.members for topic in member.topics}
+    beside = _of_each(metadata, offsets)
+    refused: dict[Partition, RaftmqError] = {}
+    shares: dict[str, dict[Partition, int]] = {}
+    for key, offset in offsets.items():
+        if reader := readers.get(key):
+            shares.setdefault(reader, {})[key] = offset
+        elif key[0] in read:
+            refused[key] = StaleMember("no member reads the partition at this moment", field="offsets")
+        else:
+            refused[key] = GroupNotEmpty("the group has members, and none of them reads the topic", field="offsets")
+    for reader, share in sorted(shares.items()):
+        commit = groups_pb2.CommitOffsetsRequest(
+            group=calls.group, member_id=reader, member_epoch=group.group_epoch, offsets=_to_commit(share, beside, {})
+        )
+        try:
+            refused |= await _ask(calls, commit, timeout_ms)
+        except (PreconditionFailed, NotFound) as error:
+            refused |= dict.fromkeys(share, error)
+    return refused
+
+
+def expect_offsets_of(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> None:
+    """Raises InvalidArgument where `metadata` names a partition that `offsets` do not."""
+    if not isinstance(metadata, str) and (strange := sorted(metadata.keys() - offsets.keys())):
+        raise InvalidArgument(f"names partitions of which no offset is given: {strange}", field="metadata")
+
+
+def raise_first(refused: Mapping[Partition, RaftmqError]) -> None:
+    """If any offset was refused, raise the first error, with the names of all refused partitions in
+    ``metadata["refused"]``."""
+    for error in refused.values():
+        error.metadata["refused"] = " ".join(f"{topic}/{number}" for topic, number in sorted(refused))
+        raise error
+
+
+def _of_each(metadata: CommitMetadata, offsets: Mapping[Partition, int]) -> dict[Partition, str]:
+    """Metadata by partition, for partitions that have any. Raises InvalidArgument where a text is too long."""
+    if isinstance(metadata, str):
+        beside = dict.fromkeys(offsets, metadata) if metadata else {}
+    else:
+        beside = {key: metadata[key] for key in offsets if key in metadata}
+    for text in set(beside.values()):
+        if (size := len(text.encode())) > METADATA_BYTES_MAX:
+            raise InvalidArgument(f"has {size} bytes in UTF-8, at most {METADATA_BYTES_MAX}", field="metadata")
+    return beside
+
+
+def _goes_back(error: RaftmqError) -> bool:
+    """Whether an offset was refused because a higher offset is committed."""
+    return "committed_offset" in error.metadata
+
+
+def _to_commit(
+    offsets: Mapping[Partition, int], beside: Mapping[Partition, str], topic_ids: Assignment
+) -> list[groups_pb2.OffsetToCommit]:
+    """The offsets as messages of the API, by partition. Raises InvalidArgument for a value that is no offset."""
+    found: list[groups_pb2.OffsetToCommit] = []
+    for (topic, number), offset in sorted(offsets.items()):
+        text, topic_id = beside.get((topic, number), ""), topic_ids.get((topic, number), 0)
+        if isinstance(offset, int) and offset < 0:
+            raise InvalidArgument(f"{topic}/{number} at {offset}: the first offset is 0", field="offsets")
+        make = groups_pb2.OffsetToCommit
+        try:
+            found.append(make(topic=topic, partition=number, offset=offset, metadata=text, topic_id=topic_id))
+        except (TypeError, ValueError) as error:
+            raise InvalidArgument(f"{topic}/{number} at {offset!r}: {error}", field="offsets") from error
+    return found
+
+
+async def _ask(
+    calls: CoordinatorCalls, request: groups_pb2.CommitOffsetsRequest, timeout_ms: int
+) -> dict[Partition, RaftmqError]:
+    doubt = OutcomeTracker()
+    answer = await calls.call(lambda node: node.groups.CommitOffsets, request, timeout_ms=timeout_ms, doubt=doubt)
+    return {
+        (offset.topic, offset.partition): doubt.of(grpc_status.from_message(offset.error)) for offset in answer.refused
+    }

@@ -1,0 +1,376 @@
+"""Reads one partition in order, ahead of its consumer by a bounded number of bytes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import islice, repeat
+from typing import Literal
+
+from raftmq.client._net.connection import Load
+from raftmq.client._net.convert import checked, in_range
+from raftmq.client._net.router import Router
+from raftmq.client.retry import may_retry_read, past_quotas
+from raftmq.client.types import ConsumedBatch, ConsumedRecord, Isolation, make_rows, record_class
+from raftmq.core.records.batch import FLAG_CONTROL
+from raftmq.core.records.columns import decode_columns
+from raftmq.core.records.entry import crc32c
+from raftmq.errors import (
+    CorruptBatch,
+    DataLoss,
+    InternalError,
+    InvalidArgument,
+    OffsetOutOfRange,
+    Outcome,
+    RaftmqError,
+    UnknownPartition,
+    UnknownTopic,
+)
+from raftmq.v1 import broker_pb2, types_pb2
+
+_log = logging.getLogger("raftmq.client.fetcher")
+
+ANSWER_MARGIN_MS = 5_000
+"""How much longer than the long poll itself the answer may take."""
+BUSY_WAIT_MS, SENTRY_WAIT_MS = 1_000, 4_000
+"""How long a fetch waits for records at most: after one that brought some; and where it is the one that keeps a
+connection from falling silent (``link.QUIET_S``). See ``PartitionFetcher._wait_ms``."""
+
+FIRST_BYTES = 256 * 1024
+LEAST_BYTES = 16 * 1024
+"""Bytes requested in the first fetch, and at least over a slow connection; ``max_bytes``, if that is less."""
+SOON_S = 1.0
+"""If an answer takes longer, the next fetch requests fewer bytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class FetchSettings:
+    """See `Client.topic_consumer`. Sizes in bytes, times in milliseconds. Raises InvalidArgument, naming the field."""
+
+    max_bytes: int = 1024 * 1024
+    max_wait_ms: int = 30_000
+    isolation: Isolation = Isolation.COMMITTED
+    prefetch_bytes: int = 4 * 1024 * 1024
+    unavailable_timeout_ms: int = 120_000
+    on_trimmed: Literal["error", "earliest"] = "earliest"
+    rack: str = ""
+
+    def __post_init__(self) -> None:
+        if self.on_trimmed not in ("error", "earliest"):
+            raise InvalidArgument(f'on_trimmed is "error" or "earliest", not {self.on_trimmed!r}', field="on_trimmed")
+        in_range(1, 8 * 1024 * 1024, max_bytes=self.max_bytes)
+        in_range(0, 60_000, max_wait_ms=self.max_wait_ms)
+        in_range(1, 2**31 - 1, prefetch_bytes=self.prefetch_bytes, unavailable_timeout_ms=self.unavailable_timeout_ms)
+
+    @property
+    def skip_trimmed(self) -> bool:
+        return self.on_trimmed == "earliest"
+
+
+@dataclass(slots=True)
+class FetchedBatch:
+    """A batch whose records are made while the program takes them. Python's garbage collector would look at each of
+    those that are ready, several times; that took as long as making them."""
+
+    records: Iterator[ConsumedRecord]
+    """Consecutive records, at least one. Can be iterated over once."""
+    count: int
+    size: int
+    """Bytes that the stored batch has."""
+    next_offset: int
+    """As in `ConsumedBatch`, also the next field."""
+    high_watermark: int
+
+
+class PartitionFetcher:
+    """Fetches a partition from offset `start` on, up to `end` if it is set. Call `start` before use. `topic_id`: the id
+    of the topic to read, and of no other topic of the same name; 0: any topic of this name. `may_be_newer`: `topic_id`
+    may be stale: until the first successful fetch a newer topic of this name is meant."""
+
+    def __init__(
+        self,
+        topic: str,
+        partition: int,
+        router: Router,
+        settings: FetchSettings,
+        *,
+        start: int,
+        end: int | None,
+        on_change: Callable[[], None],
+        topic_id: int = 0,
+        may_be_newer: bool = False,
+    ) -> None:
+        self.topic = topic
+        self.partition = partition
+        self.position = start
+        """Offset of the next record that the consumer gets."""
+        self.trimmed = 0
+        """Number of offsets skipped because their records were removed; only if the consumer chose to skip them."""
+        self.passed_to = 0
+        """No record is to be read between the last one that the consumer got and this offset. 0: not known."""
+        self.error: RaftmqError | None = None
+        self._router = router
+        self._settings = settings
+        self._topic_id = topic_id
+        self._may_be_newer = may_be_newer
+        self._fetch_offset = start
+        # Invariant: position <= _fetch_offset; the records between them are in _ready.
+        self._end = end
+        self._ready: deque[FetchedBatch] = deque()
+        self._ready_bytes = 0
+        self._heard_at = 0.0
+        """When the partition last answered, or was first asked, by the event loop's clock."""
+        self._room = asyncio.Event()
+        self._ask_bytes = min(settings.max_bytes, FIRST_BYTES)
+        """Bytes requested in the next fetch: as many as arrive quickly."""
+        self._took_s = 0.0
+        """How long the last fetch took."""
+        self._is_idle = False
+        """The last answer had nothing new."""
+        self._on_change = on_change
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def finished(self) -> bool:
+        """All records up to the end have been fetched and taken."""
+        return self._end is not None and self._fetch_offset >= self._end and not self._ready
+
+    def has_returned(self, end: int) -> bool:
+        """Whether all records before `end` have been fetched and taken."""
+        return self.position >= end or (self._fetch_offset >= end and not self._ready)
+
+    def has_answered(self, since: float) -> bool:
+        """Whether a batch is ready, or the partition has answered later than `since`, by the event loop's clock."""
+        return bool(self._ready) or self._heard_at > since
+
+    def take(self) -> ConsumedBatch | None:
+        """As `take_fetched`, with all records made."""
+        fetched = self.take_fetched()
+        if fetched is None:
+            return None
+        records = tuple(fetched.records)
+        return ConsumedBatch(self.topic, self.partition, records, fetched.next_offset, fetched.high_watermark)
+
+    def take_fetched(self) -> FetchedBatch | None:
+        """The next batch, or None if none is ready. After the last one, raises the error that ended the fetching."""
+        if self._ready:
+            fetched = self._ready.popleft()
+            self._ready_bytes -= fetched.size
+            self._room.set()
+            return fetched
+        if self.error is not None:
+            raise self.error
+        return None
+
+    def start(self) -> None:
+        """Start fetching; after an error, continue where fetching stopped."""
+        self.error = None
+        self._heard_at = self._heard_at or asyncio.get_running_loop().time()
+        self._task = asyncio.create_task(self._run(), name=f"raftmq-consumer-{self.topic}-{self.partition}")
+
+    def stop(self) -> asyncio.Task[None] | None:
+        """Stop fetching. Returns the task that is about to end; see ``stop``."""
+        if self._task is not None:
+            self._task.cancel()
+        return self._task
+
+    async def _run(self) -> None:
+        try:
+            while self._end is None or self._fetch_offset < self._end:
+                while self._ready_bytes >= self._settings.prefetch_bytes:
+                    self._room.clear()
+                    await self._room.wait()
+                answer = await self._fetch()
+                self._may_be_newer = False
+                self._accept(answer)
+        except RaftmqError as error:
+            self.error = error
+        except Exception as error:  # noqa: BLE001 - a bug here must reach the consumer, which would wait forever
+            self.error = InternalError(f"the consumer failed: {error!r}")
+            self.error.__cause__ = error
+        self._on_change()
+
+    async def _fetch(self) -> broker_pb2.FetchResponse:
+        try:
+            return await past_quotas(
+                lambda: self._router.policy.call(
+                    self._fetch_once, self._may_retry, timeout_ms=self._settings.unavailable_timeout_ms
+                )
+            )
+        except OffsetOutOfRange as error:
+            return self._after_trim(error)
+
+    async def _fetch_once(self) -> broker_pb2.FetchResponse:
+        request = checked(broker_pb2.FetchRequest)(
+            kafka_batches=True,
+            topic=self.topic,
+            partition=self.partition,
+            offset=self._fetch_offset,
+            max_bytes=self._ask_bytes,
+            isolation=self._settings.isolation.value,
+            any_replica=bool(self._settings.rack),
+            topic_id=self._topic_id,
+        )
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        with self._wait_ms() as wait_ms:
+            request.max_wait.FromMilliseconds(wait_ms)
+            answer = await self._router.to_partition(
+                self.topic,
+                self.partition,
+                lambda node: node.broker.Fetch,
+                request,
+                timeout_ms=wait_ms + ANSWER_MARGIN_MS,
+                rack=self._settings.rack,
+                load=Load(received=self._ask_bytes),
+            )
+        self._took_s = loop.time() - began
+        self._is_idle = answer.next_offset == request.offset
+        return answer
+
+    @contextmanager
+    def _wait_ms(self) -> Iterator[int]:
+        """How long the fetch in this block waits for records. They end it at once, however long that is: an answer
+        without any is only a sign of life, which costs the node as much as one with records. So of a client's fetches
+        that wait in vain for one topic at one node, one is answered every few seconds, and the others seldom.
+
+        A replica that follows does not notice while it waits that it is left behind, and is asked often."""
+        settings = self._settings
+        was_idle, self._is_idle = self._is_idle, False  # after a failure the partition is to be heard of soon
+        if not was_idle or settings.rack:
+            yield min(settings.max_wait_ms, BUSY_WAIT_MS)
+            return
+        most_ms = min(settings.max_wait_ms, max(BUSY_WAIT_MS, settings.unavailable_timeout_ms // 4))
+        post = self.topic, self._router.metadata.image.leader(self.topic, self.partition).node_id
+        sentries = self._router.sentries
+        if post in sentries:
+            yield most_ms
+            return
+        sentries.add(post)
+        try:
+            yield min(most_ms, SENTRY_WAIT_MS)
+        finally:
+            sentries.remove(post)
+
+    def _adapt(self, size: int) -> None:
+        """Adapt the size of the next fetch to an answer of `size` bytes. All partitions share the connection: if it is
+        slow, each requests little at a time, so that all of them progress."""
+        if size >= self._ask_bytes // 2:
+            factor = 2.0 if self._took_s < SOON_S / 2 else SOON_S / max(self._took_s, SOON_S)
+            self._ask_bytes = min(max(int(self._ask_bytes * factor), LEAST_BYTES), self._settings.max_bytes)
+
+    def _may_retry(self, error: RaftmqError) -> bool:
+        if isinstance(error, UnknownPartition) and self._router.metadata.image.topic_id(self.topic) == self._topic_id:
+            return True  # no topic loses partitions: the node has yet to hear of this one
+        if isinstance(error, (UnknownTopic, UnknownPartition)):
+            # The node that answered may have stale metadata, unless the refreshed metadata says the same.
+            return self._router.metadata.image.has_partition(self.topic, self.partition) and not self._is_replaced()
+        return may_retry_read(error)
+
+    def _is_replaced(self) -> bool:
+        """Whether another topic has this name now, whose offsets mean other records. Topic ids only grow."""
+        present = self._router.metadata.image.topic_id(self.topic) or 0
+        if self._may_be_newer:
+            self._topic_id = max(self._topic_id, present)
+        return 0 < self._topic_id < present
+
+    def _after_trim(self, error: OffsetOutOfRange) -> broker_pb2.FetchResponse:
+        """Continue at the log's start, if the consumer chose this and the offset lies before it; else raise `error`."""
+        start = error.metadata.get("log_start_offset", "")
+        if not (self._settings.skip_trimmed and start.isdecimal() and self._fetch_offset < int(start)):
+            raise error
+        missed = int(start) - self._fetch_offset
+        _log.warning(
+            "%s: %d records were removed before they were read, those from offset %d on (by the topic's retention or "
+            "its limits): reading goes on at offset %s, the oldest that is left",
+            self._name, missed, self._fetch_offset, start,
+        )  # fmt: skip
+        self.trimmed += missed
+        self._fetch_offset = self.passed_to = int(start)
+        if not self._ready:
+            self.position = self._fetch_offset
+        return broker_pb2.FetchResponse(next_offset=self._fetch_offset)
+
+    def _accept(self, answer: broker_pb2.FetchResponse) -> None:
+        fetched = 0
+        self._heard_at = asyncio.get_running_loop().time()
+        for stored in answer.batches:
+            fetched += len(stored.records)
+            batch = self._decode(stored, answer.high_watermark)
+            if batch is not None:
+                self._ready.append(batch)
+                self._ready_bytes += batch.size
+        self._adapt(fetched)
+        if answer.next_offset != self._fetch_offset:
+            raise DataLoss(
+                f"{self._name}: the answer ends at offset {self._fetch_offset} but says to go on at "
+                f"{answer.next_offset}",
+                outcome=Outcome.NOT_APPLIED,
+            )
+        self._on_change()
+
+    def _pass_over(self, offset: int) -> None:
+        """No record is to be read between the last one and `offset`: a transaction has ended there, say, or was
+        aborted. Whoever is done with the last record is done with that, too."""
+        if offset <= self._fetch_offset:
+            return
+        self._fetch_offset = offset
+        if self._ready:
+            self._ready[-1].next_offset = offset if self._end is None else min(offset, self._end)
+        else:
+            self.position = self.passed_to = offset
+
+    def _decode(self, stored: types_pb2.StoredBatch, high_watermark: int) -> FetchedBatch | None:
+        """The records of a batch from the wanted offset on, after checks of its checksum and that no record before it
+        is missing. None: none of its records is wanted."""
+        header = stored.header
+        if crc32c(stored.records) != header.crc32c:
+            raise CorruptBatch(f"{self._name}: the batch at offset {stored.base_offset} fails its checksum")
+        if stored.base_offset > self._fetch_offset:
+            raise DataLoss(
+                f"{self._name}: expected offset {self._fetch_offset}, the next batch begins at {stored.base_offset}",
+                outcome=Outcome.NOT_APPLIED,
+            )
+        columns = decode_columns(header, stored.records)
+        offsets = columns.offsets(stored.base_offset)
+        next_offset = stored.base_offset + header.count
+        if offsets:
+            next_offset = max(next_offset, offsets[-1] + 1)
+        if header.flags & FLAG_CONTROL:
+            self._pass_over(next_offset)
+            return None
+        low, high = self._fetch_offset, next_offset if self._end is None else min(next_offset, self._end)
+        self._fetch_offset = max(low, next_offset)
+        first, end = bisect_left(offsets, low), bisect_left(offsets, high)
+        if first >= end:
+            return None
+        records = make_rows(
+            record_class(self._topic_id),
+            repeat(self.topic),
+            repeat(self.partition),
+            offsets,
+            columns.keys,
+            columns.values,
+            columns.headers,
+            columns.timestamps_ms,
+            repeat(stored.append_time_ms),
+            repeat(stored.leader_epoch),
+        )
+        wanted = islice(records, first, end)
+        return FetchedBatch(wanted, end - first, len(stored.records), high, high_watermark)
+
+    @property
+    def _name(self) -> str:
+        return f"{self.topic}/{self.partition}"
+
+
+async def stop(fetchers: Iterable[PartitionFetcher]) -> None:
+    """Stop all fetchers at once, also if the caller is cancelled meanwhile, and return when they have ended."""
+    ending = [task for task in [fetcher.stop() for fetcher in fetchers] if task is not None]
+    if ending:
+        await asyncio.wait(ending)

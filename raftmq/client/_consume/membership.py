@@ -1,0 +1,411 @@
+"""A member of a consumer group: heartbeats in the background, and calls to the group's coordinator.
+
+join ──> assignment (epoch, partitions) ──> the consumer takes partitions up and gives others up ──> assignment ...
+                                              └── what it gives up is confirmed at once
+no heartbeat answered in time ──> lost: nothing that was assigned counts any more ──> heartbeat ──> assignment ...
+                                                                                        └── unknown member ──> join
+                                                                                            under another id
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import uuid
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from raftmq.client._net.connection import NodeChannel
+from raftmq.client._net.router import HasHeader, Router, Select
+from raftmq.client.retry import OutcomeTracker, RetryCheck
+from raftmq.common import grpc_status
+from raftmq.errors import (
+    DeadlineExceeded,
+    FencedMember,
+    InternalError,
+    Outcome,
+    RaftmqError,
+    StaleMember,
+    UnknownMember,
+)
+from raftmq.v1 import groups_pb2
+
+if TYPE_CHECKING:
+    from raftmq.client.group_consumer import GroupConsumer
+
+Request = TypeVar("Request")
+Reply = TypeVar("Reply", bound=HasHeader)
+
+ATTEMPT_TIMEOUT_MS = 10_000
+
+
+class CoordinatorCalls:
+    """Calls to the coordinator of a group. All calls of the groups API may be repeated without harm, so they are
+    retried; the only exception is a reset by a number of records."""
+
+    def __init__(self, router: Router, group: str) -> None:
+        self.group = group
+        self.router = router
+        self._node: int | None = None
+
+    async def call(
+        self,
+        select: Select[Request, Reply],
+        request: Request,
+        *,
+        timeout_ms: int,
+        attempt_ms: int = ATTEMPT_TIMEOUT_MS,
+        judge: RetryCheck = lambda error: error.retriable,
+        doubt: OutcomeTracker | None = None,
+    ) -> Reply:
+        """Repeat a call while `judge` allows it: each attempt takes at most `attempt_ms`, all take `timeout_ms`.
+
+        An error's outcome is that of all attempts. `doubt` notes whether any that failed may have been applied.
+        """
+        doubts = OutcomeTracker() if doubt is None else doubt
+        deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
+
+        async def attempt() -> Reply:
+            left_ms = max(1, int((deadline - asyncio.get_running_loop().time()) * 1000))
+            try:
+                return await self.once(select, request, timeout_ms=min(left_ms, attempt_ms))
+            except RaftmqError as error:
+                doubts.note(error)
+                raise
+
+        try:
+            return await self.router.policy.call(attempt, judge, timeout_ms=timeout_ms)
+        except RaftmqError as error:
+            raise doubts.of(error) from None
+
+    async def once(self, select: Select[Request, Reply], request: Request, *, timeout_ms: int) -> Reply:
+        """Make a call once, without retries."""
+        channel = self._channel()
+        try:
+            reply = await channel.call(select(channel), request, timeout_ms=timeout_ms)
+        except RaftmqError as error:
+            if error.refresh_metadata or grpc_status.is_bare(error) or isinstance(error, DeadlineExceeded):
+                self._node = None
+            raise
+        self.router.metadata.image.check_cluster(reply.header.cluster_id)
+        self._node = reply.header.leader_node_id or None
+        return reply
+
+    def _channel(self) -> NodeChannel:
+        metadata = self.router.metadata
+        if self._node is not None and self._node in metadata.image.nodes:
+            channel = metadata.node(self._node)
+            if not channel.avoided:
+                return channel
+        return metadata.channels()[0]
+
+
+Partition = tuple[str, int]
+"""Topic and number."""
+Assignment = Mapping[Partition, int]
+"""Partitions, each with the id of its topic: a topic that was deleted and created again has another id."""
+
+_log = logging.getLogger("raftmq.client.membership")
+
+WAIT_MS = 5_000
+"""How long the coordinator may hold a heartbeat back while nothing changes; at most a third of the session timeout."""
+RETRY_MS = 200
+ANSWER_MARGIN_MS = 3_000
+LEAVE_TIMEOUT_MS = 5_000
+LATE_S = 0.2
+"""An event loop that wakes up later than this was blocked."""
+CATCH_UP_S = 0.1
+"""How long the iteration waits at most until an overdue heartbeat is sent."""
+SENDING_S = 0.005
+"""Time to send a call: the event loop needs several passes for it."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemberSettings:
+    """See `Client.consumer`."""
+
+    topics: tuple[str, ...]
+    assignor: int
+    session_timeout_ms: int
+    rebalance_timeout_ms: int
+    instance_id: str = ""
+    rack: str = ""
+    client_id: str = ""
+
+
+class Membership:
+    """Keeps a consumer in its group by heartbeats. Call ``start`` and ``leave`` once each, on the same event loop."""
+
+    def __init__(self, calls: CoordinatorCalls, settings: MemberSettings, owner: GroupConsumer) -> None:
+        self.new_id: Callable[[], str] = lambda: uuid.uuid4().hex
+        self.member_id = self.new_id()
+        self.epoch = 0
+        self._calls = calls
+        self._settings = settings
+        self._owner = owner
+        self._assigned: Assignment = {}
+        self._changed = asyncio.Event()
+        self._renewed = asyncio.Event()
+        self._valid_until = 0.0
+        self._is_doubtful = False
+        """The session may be over, and no answer since then has said whether this consumer is still a member."""
+        self._has_ended = False
+        self._may_have_joined = False
+        self._began = 0.0
+        """When the heartbeat under way was sent."""
+        self._has_begun = asyncio.Event()
+        self._excused = 0.0
+        """The time (`_began`) of the heartbeat that `catch_up` no longer waits for."""
+        self._blocked_s = 0.0
+        """For how many seconds the event loop was blocked, since the last heartbeat that was answered in time."""
+        self._ended = 0.0
+        """When the last heartbeat ended and the next was due; 0: no heartbeat has ended yet."""
+        self._has_overslept = False
+        """This member lost its last session because the event loop was blocked."""
+        self._task: asyncio.Task[None] | None = None
+
+    # -- for the owner ---------------------------------------------------------------------------------------------
+
+    @property
+    def is_valid(self) -> bool:
+        """The session has surely not lapsed: no other member has the assigned partitions."""
+        return self.epoch > 0 and asyncio.get_running_loop().time() < self._valid_until
+
+    async def valid(self) -> None:
+        """Return when the session is valid, or when the membership has ended."""
+        while not self.is_valid and not self._has_ended:
+            self._renewed.clear()
+            await self._renewed.wait()
+
+    @property
+    def has_overslept(self) -> bool:
+        """Work that blocked the event loop has cost this member its session, or may have done so just now."""
+        return self._has_overslept or self._late_s(None) * 1000 > self._settings.session_timeout_ms
+
+    async def catch_up(self) -> None:
+        """Let an overdue heartbeat be sent, after the program's work has blocked the event loop. Without this call none
+        would be sent between two records: while a next record is always there, the iteration never waits."""
+        loop = asyncio.get_running_loop()
+        is_due = loop.time() - self._began > 1.2 * self._wait_ms / 1000
+        if self.epoch == 0 or not is_due or self._excused == self._began:
+            return
+        self._excused = self._began
+        self._has_begun.clear()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(CATCH_UP_S):
+                await self._has_begun.wait()
+                await asyncio.sleep(SENDING_S)
+
+    def confirm(self) -> None:
+        """Send a heartbeat at once, because this member reads other partitions than before."""
+        self._changed.set()
+
+    def refused(self, member_id: str) -> None:
+        """A call under `member_id` was refused, because that id is no member (any more). Nothing is read from this
+        moment on, and a heartbeat is sent at once, before it is due: its answer decides. (To join anew because of
+        another call would be rash: with an instance id, it would replace the member that has taken it over.)"""
+        if member_id != self.member_id or self.epoch == 0:
+            return  # the call was made under a former id, or this consumer is joining anyway
+        self._forget()
+        self._changed.set()
+
+    def start(self) -> None:
+        self._has_ended, self._ended = False, 0.0
+        self._task = asyncio.create_task(self._run(), name=f"raftmq-member-{self._calls.group}")
+
+    async def stop(self) -> None:
+        """Send no more heartbeats; the membership lapses unless ``leave`` is called."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+            self._task = None
+        self._end()
+
+    async def leave(self) -> None:
+        """Leave the group, after reading has stopped: others get the partitions at once, or when the session lapses."""
+        if not self.epoch and not self._may_have_joined:
+            return
+        request = groups_pb2.HeartbeatRequest(
+            group=self._calls.group, member_id=self.member_id, member_epoch=self.epoch, leave=True
+        )
+        self.epoch = 0
+        with contextlib.suppress(RaftmqError):
+            await self._calls.call(lambda node: node.groups.Heartbeat, request, timeout_ms=LEAVE_TIMEOUT_MS)
+
+    # -- heartbeats ------------------------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        try:
+            while True:
+                await self._beat()
+        except RaftmqError as error:
+            self._owner._fail(error)
+        except Exception as error:  # noqa: BLE001 - a bug here must reach the consumer, which would wait forever
+            failure = InternalError(f"the membership failed: {error!r}")
+            failure.__cause__ = error
+            self._owner._fail(failure)
+        self._end()
+
+    def _end(self) -> None:
+        self._has_ended = True
+        self._renewed.set()
+
+    async def _beat(self) -> None:
+        """Send a heartbeat, and wait until it is answered, has failed, or `confirm` or `refused` asks for the next."""
+        loop = asyncio.get_running_loop()
+        began = self._began = loop.time()
+        self._has_begun.set()
+        if self._ended and began - self._ended > LATE_S:
+            self._blocked_s = began - self._ended
+        is_joining = self.epoch == 0
+        self._changed.clear()
+        call = asyncio.ensure_future(
+            self._calls.once(
+                lambda node: node.groups.Heartbeat, self._request(), timeout_ms=self._wait_ms + ANSWER_MARGIN_MS
+            )
+        )
+        changed = asyncio.ensure_future(self._changed.wait())
+        try:
+            awaited = {call} if is_joining else {call, changed}
+            patience_s = self._patience_s()
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED, timeout=patience_s)
+            late_s = self._late_s(patience_s)
+            self._blocked_s = max(self._blocked_s, late_s)
+            if late_s and not call.done():  # the answer may have arrived, and only has to be read
+                await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED, timeout=CATCH_UP_S)
+            self._ended = loop.time()
+            if call.done():
+                self._take(call.result(), began)
+            elif not changed.done():
+                self._lapse()
+        except (UnknownMember, StaleMember):
+            self._lose()
+        except FencedMember:
+            self._lose()
+            raise
+        except RaftmqError as error:
+            if not error.retriable:
+                raise
+            self._lapse()
+            pause_s = max(RETRY_MS, error.retry_after_ms) / 1000
+            self._ended = loop.time() + pause_s
+            await asyncio.sleep(pause_s)
+        finally:
+            if is_joining and not call.done():  # stopped while joining: a consumer can leave only after it has joined
+                await asyncio.wait({call}, timeout=LEAVE_TIMEOUT_MS / 1000)
+            if is_joining and not _surely_failed(call):
+                self._may_have_joined = True  # whether the answer is processed or not
+            for future in (call, changed):
+                future.cancel()
+            await asyncio.gather(call, changed, return_exceptions=True)
+
+    def _patience_s(self) -> float | None:
+        """Seconds until the session may have lapsed; None: there is no session, or it may have lapsed already."""
+        if self.epoch == 0 or self._is_doubtful:
+            return None
+        return max(0.0, self._valid_until - asyncio.get_running_loop().time())
+
+    def _late_s(self, patience_s: float | None) -> float:
+        """How many seconds the heartbeat under way has taken, if that is longer than it can take while the event loop
+        runs; else 0. `patience_s`: the longest wait planned for the heartbeat."""
+        took_s = asyncio.get_running_loop().time() - self._began
+        limit_s = (self._wait_ms + ANSWER_MARGIN_MS) / 1000
+        is_late = took_s > LATE_S + (limit_s if patience_s is None else min(limit_s, patience_s))
+        return took_s if is_late else 0.0
+
+    @property
+    def _wait_ms(self) -> int:
+        return min(WAIT_MS, self._settings.session_timeout_ms // 3)
+
+    def _request(self) -> groups_pb2.HeartbeatRequest:
+        settings = self._settings
+        request = groups_pb2.HeartbeatRequest(
+            group=self._calls.group,
+            member_id=self.member_id,
+            member_epoch=self.epoch,
+            instance_id=settings.instance_id,
+            owned=to_proto({*self._assigned.items(), *self._owner._read_now().items()}),
+        )
+        if self.epoch == 0:
+            request.topics.extend(settings.topics)
+            request.rack, request.client_id = settings.rack, settings.client_id
+            request.assignor = settings.assignor  # type: ignore[assignment]
+            request.session_timeout.FromMilliseconds(settings.session_timeout_ms)
+            request.rebalance_timeout.FromMilliseconds(settings.rebalance_timeout_ms)
+        else:
+            request.max_wait.FromMilliseconds(self._wait_ms)
+        return request
+
+    def _take(self, answer: groups_pb2.HeartbeatResponse, began: float) -> None:
+        self._valid_until = began + self._settings.session_timeout_ms / 1000
+        if asyncio.get_running_loop().time() >= self._valid_until:
+            # The answer took a whole session: the partitions may have been assigned to other members since.
+            if self.epoch:
+                self._lapse()
+            else:
+                self._lose()
+            return
+        self._is_doubtful, self._blocked_s = False, 0.0
+        self._renewed.set()
+        self.epoch = answer.member_epoch
+        assigned = {(topic.topic, number): topic.topic_id for topic in answer.assigned for number in topic.partitions}
+        if assigned != self._assigned:
+            self._assigned = assigned
+            self._owner._take_assignment(assigned)
+
+    def _lapse(self) -> None:
+        """Stop reading all partitions if the session may be over: they may belong to other members by now. The next
+        answer says whether it is over. Joining anew without need would leave the old member id in the group, with
+        partitions that no process reads; and with an instance id, replace the member that has taken it over."""
+        if self.epoch and not self._is_doubtful and asyncio.get_running_loop().time() >= self._valid_until:
+            self._is_doubtful = True
+            self._forget()
+
+    def _lose(self) -> None:
+        """Join anew under another member id: the partitions of the old id may belong to other members."""
+        self.member_id, self.epoch, self._is_doubtful = self.new_id(), 0, False
+        self._forget()
+
+    def _forget(self) -> None:
+        if self._assigned:
+            self._log_reason()
+        self._assigned = {}
+        self._owner._lose()
+
+    def _log_reason(self) -> None:
+        session_ms, group = self._settings.session_timeout_ms, self._calls.group
+        blocked_s = max(self._blocked_s, self._late_s(None))
+        self._has_overslept = blocked_s * 1000 > session_ms
+        if self._has_overslept:
+            _log.warning(
+                "group %s: the event loop was blocked for about %.1f s, longer than this member's session lasts "
+                "(session_timeout_ms=%d), so that no heartbeat was sent: others may read its partitions now, and what "
+                "is not committed may come again. Hand work that blocks to asyncio.to_thread, use raftmq.blocking, or "
+                "choose a longer session_timeout_ms",
+                group, blocked_s, session_ms,
+            )  # fmt: skip
+        else:
+            _log.warning(
+                "group %s: this member was not heard for its session (session_timeout_ms=%d), or was told that it is "
+                "over: others may read its partitions now, and what is not committed may come again",
+                group, session_ms,
+            )  # fmt: skip
+
+
+def _surely_failed(call: asyncio.Future[Any]) -> bool:
+    """Whether the call has ended, and was surely not applied."""
+    error = call.exception() if call.done() and not call.cancelled() else None
+    return isinstance(error, RaftmqError) and error.outcome is Outcome.NOT_APPLIED
+
+
+def to_proto(partitions: Iterable[tuple[Partition, int]]) -> list[groups_pb2.TopicPartitions]:
+    """The partitions of an assignment, or of several, as messages of the API: by topic, in order."""
+    numbers: dict[tuple[str, int], list[int]] = {}
+    for (topic, number), topic_id in sorted(partitions):
+        numbers.setdefault((topic, topic_id), []).append(number)
+    return [
+        groups_pb2.TopicPartitions(topic=topic, topic_id=topic_id, partitions=of_topic)
+        for (topic, topic_id), of_topic in numbers.items()
+    ]

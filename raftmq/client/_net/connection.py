@@ -1,0 +1,454 @@
+"""Channels to nodes, one per address. Only this module turns gRPC errors into raftmq errors."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
+
+import grpc
+import grpc.aio
+from google.protobuf.message import Message
+
+from raftmq.client._net.event_loop import check_loop, is_cancelled, note_channel
+from raftmq.client._net.link import Link, Methods, Options, Pace
+from raftmq.client._net.login import LoginCall, Session
+from raftmq.client._produce.produce_stream import ProduceStream
+from raftmq.common import grpc_status
+from raftmq.common.tls.diagnosis import WRONG_PORT, obstacle
+from raftmq.errors import InvalidArgument, Outcome, RaftmqError, TlsFailed, Unauthenticated, Unavailable, WrongPort
+from raftmq.v1 import (
+    access_pb2,
+    access_pb2_grpc,
+    admin_pb2_grpc,
+    backup_pb2_grpc,
+    broker_pb2,
+    broker_pb2_grpc,
+    cluster_pb2_grpc,
+    exchanges_pb2_grpc,
+    groups_pb2_grpc,
+    monitoring_pb2_grpc,
+    plans_pb2_grpc,
+    queue_pb2_grpc,
+    transactions_pb2_grpc,
+)
+
+if TYPE_CHECKING:
+    from raftmq.common.tls.client import Credentials
+
+Request = TypeVar("Request")
+Response = TypeVar("Response")
+Unary = grpc.aio.UnaryUnaryMultiCallable
+
+MAX_RECEIVE_BYTES = 64 * 1024 * 1024
+"""Largest answer that the client accepts. An answer to Fetch has at most 8 MiB and a batch more."""
+CONNECT_TIMEOUT_MS = 2_000
+CALLS_MAX = 500
+"""Most calls open on a connection; a node accepts 1,024."""
+AVOID_MS = 1_000
+"""How long a node that has just failed is avoided, if there are other nodes."""
+
+CHANNEL_OPTIONS: tuple[tuple[str, int], ...] = (
+    ("grpc.max_receive_message_length", MAX_RECEIVE_BYTES),
+    ("grpc.max_send_message_length", MAX_RECEIVE_BYTES),
+    # By default gRPC's reconnect back-off grows to two minutes: a restarted node would be found far too late.
+    ("grpc.initial_reconnect_backoff_ms", 100),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
+    # Despite its name this is also the time that an attempt to connect gets.
+    ("grpc.min_reconnect_backoff_ms", CONNECT_TIMEOUT_MS),
+    # A node may restart with another IP address under the same host name, as a pod does. The name is resolved again
+    # after this time; by default gRPC would dial the old address for half a minute.
+    ("grpc.dns_min_time_between_resolutions_ms", 1_000),
+    # A cut cable causes no error: only pings leave packets that are not acknowledged, and the kernel waits for them as
+    # long as the second option says. The third limits the answer to a ping, which waits behind all that the connection
+    # carries; a silent node is found sooner (link.py).
+    ("grpc.keepalive_time_ms", 5_000),
+    ("grpc.keepalive_timeout_ms", 5_000),
+    ("grpc.http2.ping_timeout_ms", 60_000),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.max_pings_without_data", 0),
+    # gRPC does not know outcomes, and its hidden retries could not be counted. The client's retries are in retry.py.
+    ("grpc.enable_retries", 0),
+    # Nodes are dialled at the addresses that they advertise, never through a web proxy set in the environment.
+    ("grpc.enable_http_proxy", 0),
+)
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Address:
+    """Host and port at which a node's client port is reached."""
+
+    host: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+AddressMap = Callable[[str, int], tuple[str, int]]
+"""Maps the address that a node advertises to the address to dial instead (a tunnel, a proxy)."""
+
+
+def parse_addresses(text: str) -> tuple[Address, ...]:
+    """The addresses of ``"host:port,host:port"``; IPv6 hosts stand in brackets. Raises InvalidArgument."""
+    addresses = tuple(_parse_address(part.strip()) for part in text.split(",") if part.strip())
+    if not addresses:
+        raise InvalidArgument("no address: expected host:port, or several with commas", field="addresses")
+    return addresses
+
+
+def _parse_address(text: str) -> Address:
+    host, separator, port = text.rpartition(":")
+    if host.startswith("[") and host.endswith("]"):
+        host = host[1:-1]
+    elif ":" in host:
+        host = ""
+    if not separator or not host or not port.isdecimal() or not 0 < int(port) < 65_536:
+        raise InvalidArgument(f"{text!r} is not an address: expected host:port", field="addresses")
+    return Address(host, int(port))
+
+
+class Load(NamedTuple):
+    """The size of a call's request and answer."""
+
+    sent: int = 0
+    """Bytes of the request."""
+    received: int = 0
+    """Most bytes that the answer may have."""
+    limit_ms: int | None = None
+    """Longest time for the call, even on a slow connection; None: no limit."""
+
+
+class NodeChannel:
+    """The connections to an address, with the stubs of all services: a single one until it has `CALLS_MAX` calls."""
+
+    def __init__(
+        self, address: Address, session: Session | None = None, credentials: Credentials | None = None
+    ) -> None:
+        """`session`: the client's identity; None: it has none. `credentials`: for TLS; None: plain text."""
+        self.address = address
+        self._credentials = credentials
+        self._was_connected = False
+        self._session = session or Session()
+        note_channel()
+        self._links = [self._dial()]
+        self._closing: set[asyncio.Task[None]] = set()
+        self._sent, self._received = Pace(), Pace()
+        methods = cast("grpc.aio.Channel", Methods(self._link))
+        self.broker = broker_pb2_grpc.BrokerStub(methods)
+        self.admin = admin_pb2_grpc.AdminStub(methods)
+        self.cluster = cluster_pb2_grpc.ClusterStub(methods)
+        self.queue = queue_pb2_grpc.QueueStub(methods)
+        self.exchanges = exchanges_pb2_grpc.ExchangesStub(methods)
+        self.groups = groups_pb2_grpc.GroupsStub(methods)
+        self.backup = backup_pb2_grpc.BackupStub(methods)
+        self.access = access_pb2_grpc.AccessStub(methods)
+        self.monitoring = monitoring_pb2_grpc.MonitoringStub(methods)
+        self.plans = plans_pb2_grpc.PlansStub(methods)
+        self.transactions = transactions_pb2_grpc.TransactionsStub(methods)
+        self._stream = ProduceStream(self._open_stream, self._translate)
+        self._shown_by_stream = self._session.metadata
+        self._avoid_until = 0.0
+
+    @property
+    def avoided(self) -> bool:
+        """The node failed within the last `AVOID_MS`."""
+        return asyncio.get_running_loop().time() < self._avoid_until
+
+    def _failed(self) -> None:
+        self._avoid_until = asyncio.get_running_loop().time() + AVOID_MS / 1000
+
+    def _unreachable(self, message: str) -> Unavailable:
+        return Unavailable(message, outcome=Outcome.NOT_APPLIED, metadata={"host": self.address.host})
+
+    def _open_stream(self) -> Any:
+        self._shown_by_stream = self._session.metadata
+        return self._links[0].on(self.broker.ProduceStream)(None, metadata=self._shown_by_stream)
+
+    def _dial(self) -> Link:
+        shown = None if self._credentials is None else self._credentials.pems
+        link = Link(self._open, CHANNEL_OPTIONS, self._lost, self._load_s)
+        link.shown = shown
+        return link
+
+    def _open(self, options: Options) -> grpc.aio.Channel:
+        if self._credentials is None:
+            return grpc.aio.insecure_channel(str(self.address), options=options)
+        return self._credentials.dial(str(self.address), options)
+
+    def _link(self) -> Link:
+        """A connection with room for another call: on a full one gRPC lets it wait while its timeout runs."""
+        link = next((link for link in self._links if link.calls < CALLS_MAX), None)
+        if link is None:
+            link = self._dial()
+            self._links.append(link)
+        return link
+
+    def _lost(self, link: Link) -> None:
+        self._failed()
+        for pace in (self._sent, self._received):
+            pace.doubt()
+        self._replace(link)
+
+    def _replace(self, link: Link) -> None:
+        self._links.remove(link)
+        if not self._links:
+            self._links.append(self._dial())
+        closing = asyncio.create_task(link.close(), name="raftmq-lost-connection")
+        self._closing.add(closing)
+        closing.add_done_callback(self._closing.discard)
+
+    def _load_s(self) -> float:
+        return max(pace.load_ms if pace.is_known else 0 for pace in (self._sent, self._received)) / 1000
+
+    async def _ready(self, link: Link, timeout_ms: int) -> int:
+        """Return the remaining milliseconds of `timeout_ms` once the connection is established. Raises Unavailable,
+        NOT_APPLIED, when connecting fails, or takes longer than `timeout_ms` or `CONNECT_TIMEOUT_MS`.
+
+        Without this step a call to a dead node would end in a bare UNAVAILABLE, whose outcome is unknown.
+        """
+        channel = link.channel
+        state = channel.get_state(try_to_connect=True)
+        if state is grpc.ChannelConnectivity.READY:
+            self._was_connected = True
+            return timeout_ms
+        loop = asyncio.get_running_loop()
+        began, limit_ms = loop.time(), min(timeout_ms, CONNECT_TIMEOUT_MS)
+        try:
+            async with asyncio.timeout(limit_ms / 1000):
+                while state is not grpc.ChannelConnectivity.READY:
+                    if state in (grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN):
+                        raise self._unreachable(f"cannot connect to {self.address}")
+                    await channel.wait_for_state_change(state)
+                    state = channel.get_state(try_to_connect=True)
+        except TimeoutError:
+            self._failed()
+            raise self._unreachable(f"no connection to {self.address} within {limit_ms} ms") from None
+        except Unavailable as error:
+            self._failed()
+            raise await self._explained(error, link) from None
+        return max(1, timeout_ms - int((loop.time() - began) * 1000))
+
+    async def _explained(self, error: Unavailable, link: Link) -> Unavailable:
+        """`error`, which says that a connection cannot be made; with the reason, if TLS prevents it."""
+        credentials = self._credentials
+        if credentials is not None:
+            await asyncio.to_thread(credentials.refresh)
+            # gRPC would keep using the certificate with which the channel was made. The new files may have been read
+            # before, when another node refused the old one.
+            if link.shown != credentials.pems and link in self._links:
+                self._replace(link)
+        if self._was_connected and credentials is None:
+            return error
+        pems = None if credentials is None else credentials.pems
+        reason = await asyncio.to_thread(obstacle, self.address.host, self.address.port, pems)
+        if not reason:
+            return error
+        kind = WrongPort if reason == WRONG_PORT else TlsFailed
+        return kind(f"{error.message}: {reason}", outcome=Outcome.NOT_APPLIED, metadata=error.metadata)
+
+    async def call(
+        self, method: Unary[Request, Response], request: Request, *, timeout_ms: int, load: Load | None = None
+    ) -> Response:
+        """Make a call, without retries. Raises RaftmqError; an error of the transport has the outcome UNKNOWN.
+        `timeout_ms`: time for the node to answer. The bytes in `load` get as much additional time as they need."""
+        session = self._session
+        if not session.is_signed_in:
+            await session.sign_in(self)
+        metadata = session.metadata
+        try:
+            return await self._call(method, request, timeout_ms, load)
+        except Unauthenticated:
+            if not await session.refused(metadata, self):
+                raise
+        return await self._call(method, request, timeout_ms, load)
+
+    async def _call(
+        self, method: Unary[Request, Response], request: Request, timeout_ms: int, load: Load | None
+    ) -> Response:
+        link = self._link()
+
+        def start(left_ms: int, more_ms: int) -> Awaitable[Response]:
+            started: Awaitable[Response] = link.on(method)(
+                request, timeout=(left_ms + more_ms) / 1000, metadata=self._session.metadata
+            )
+            return started
+
+        return await self._answer(link, start, timeout_ms, load)
+
+    async def login(
+        self, talk: Callable[[LoginCall], Awaitable[access_pb2.Session]], *, timeout_ms: int
+    ) -> access_pb2.Session:
+        """The session that `talk` gets by a login. Raises RaftmqError."""
+        link = self._link()
+
+        async def start(left_ms: int, _more_ms: int) -> access_pb2.Session:
+            call = link.on(self.access.Login)(timeout=left_ms / 1000)
+            try:
+                return await talk(call)
+            finally:
+                call.cancel()
+
+        return await self._answer(link, start, timeout_ms, None)
+
+    async def produce(
+        self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, load: Load | None = None
+    ) -> broker_pb2.ProduceResponse:
+        """Like `call` with Produce, on the stream that all producers of this channel share."""
+
+        def start(left_ms: int, more_ms: int) -> Awaitable[broker_pb2.ProduceResponse]:
+            return self._stream.produce(request, timeout_ms=left_ms, more_ms=more_ms)
+
+        session = self._session
+        if not session.is_signed_in:
+            await session.sign_in(self)
+        try:
+            return await self._answer(self._links[0], start, timeout_ms, load)
+        except Unauthenticated:
+            if not await session.refused(self._shown_by_stream, self):
+                raise
+        return await self._answer(self._links[0], start, timeout_ms, load)
+
+    async def _answer(
+        self, link: Link, start: Callable[[int, int], Awaitable[Response]], timeout_ms: int, load: Load | None
+    ) -> Response:
+        """The answer of the call that `start` makes, given the time for the node and that for the transfer."""
+        more_ms = 0 if load is None else self._begin(load, timeout_ms)
+        link.begin(timeout_ms / 1000 if more_ms else None)
+        is_heard = False
+        try:
+            left_ms = await self._ready(link, timeout_ms)
+            if load is None:
+                answer = await start(left_ms, 0)
+            else:
+                answer = await self._measured(start(left_ms, more_ms), load)
+            is_heard = True
+            return answer
+        except grpc.aio.AioRpcError as rpc_error:
+            error = self._translate(rpc_error)
+            is_heard = not grpc_status.is_bare(error)
+        except RaftmqError as known:
+            error = known
+            is_heard = not grpc_status.is_bare(error)
+            if not is_heard:
+                self._failed()
+        except (asyncio.CancelledError, grpc.aio.UsageError):  # UsageError: closed before the call could begin
+            if is_cancelled():
+                raise
+            error = self._cut(link)
+        finally:
+            if load is not None:
+                self._sent.end(load.sent)
+                self._received.end(load.received)
+            link.end(is_heard=is_heard)
+        # Outside the handler: the gRPC error repeats the text and would only lengthen every traceback.
+        raise error
+
+    def _begin(self, load: Load, timeout_ms: int) -> int:
+        """Milliseconds that the transfer of `load` may take in addition to `timeout_ms`."""
+        more_ms = self._sent.begin(load.sent) + self._received.begin(load.received)
+        return more_ms if load.limit_ms is None else max(min(more_ms, load.limit_ms - timeout_ms), 0)
+
+    async def _measured(self, answer: Awaitable[Response], load: Load) -> Response:
+        loop = asyncio.get_running_loop()
+        began, sent = loop.time(), self._sent.under_way
+        answered = await answer
+        if load.sent:
+            self._sent.carried(sent, loop.time() - began)
+        else:
+            self._received.carried(cast("Message", answered).ByteSize(), loop.time() - began)
+        return answered
+
+    def _cut(self, link: Link) -> Unavailable:
+        """The error of a call whose connection was closed by this client."""
+        if not link.is_lost:
+            return Unavailable(f"the connection to {self.address} was closed", outcome=Outcome.UNKNOWN)
+        bare = {"grpc_code": "UNAVAILABLE"}
+        return Unavailable(f"{self.address} says nothing any more", outcome=Outcome.UNKNOWN, metadata=bare)
+
+    async def read(
+        self, method: grpc.aio.StreamStreamMultiCallable[Request, Response], request: Request, *, timeout_ms: int
+    ) -> AsyncGenerator[Response, None]:
+        """The answers of a stream to a single request. Raises RaftmqError."""
+        if not self._session.is_signed_in:
+            await self._session.sign_in(self)
+        link = self._link()
+        left_ms = await self._ready(link, timeout_ms)
+        call = link.on(method)(iter((request,)), timeout=left_ms / 1000, metadata=self._session.metadata)
+        try:
+            async for answer in call:
+                yield answer
+            return
+        except grpc.aio.AioRpcError as rpc_error:
+            error = self._translate(rpc_error)
+        finally:
+            call.cancel()
+        raise error
+
+    def _translate(self, rpc_error: grpc.aio.AioRpcError) -> RaftmqError:
+        trailers = cast("Iterable[tuple[str, str | bytes]]", rpc_error.trailing_metadata() or ())
+        error = grpc_status.decode(rpc_error.code().name, rpc_error.details() or "", trailers)
+        if grpc_status.is_bare(error):
+            self._failed()
+            error.message = f"{self.address}: {error.message}"
+            error.args = (error.message,)
+        return error
+
+    async def close(self) -> None:
+        await self._stream.close()
+        await asyncio.gather(*(link.close() for link in self._links), *self._closing)
+
+
+class ClientClosed(Unavailable):
+    """The client is closed for good: callers that still wait for an answer need not try again."""
+
+    retriable = False
+
+
+class ConnectionPool:
+    """Channels by address, opened on first use and kept until the client closes."""
+
+    def __init__(
+        self,
+        address_map: AddressMap | None = None,
+        open_channel: Callable[[Address], NodeChannel] = NodeChannel,
+        session: Session | None = None,
+    ) -> None:
+        """`session`: closed with the channels that show it."""
+        self._address_map = address_map
+        self._open_channel = open_channel
+        self._session = session
+        self._channels: dict[Address, NodeChannel] = {}
+        self._closed = False
+        self._loop: asyncio.AbstractEventLoop | None = None
+        """The event loop of the first use, to which the channels belong."""
+
+    def at(self, address: Address) -> NodeChannel:
+        """The channel to exactly this address. Raises ClientClosed after `close`."""
+        if self._closed:
+            raise ClientClosed("the client is closed")
+        self.check()
+        channel = self._channels.get(address)
+        if channel is None:
+            channel = self._channels[address] = self._open_channel(address)
+        return channel
+
+    def check(self) -> None:
+        """Raises RuntimeError in another event loop than that of the first use: answers would not arrive there."""
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+        check_loop("the client", self._loop)
+
+    def advertised(self, host: str, port: int) -> NodeChannel:
+        """The channel to a node that advertises this address, after the address map."""
+        if self._address_map is not None:
+            host, port = self._address_map(host, port)
+        return self.at(Address(host, port))
+
+    async def close(self) -> None:
+        self._closed = True
+        channels, self._channels = self._channels, {}
+        if self._session is not None:
+            await self._session.close()
+        await asyncio.gather(*(channel.close() for channel in channels.values()))

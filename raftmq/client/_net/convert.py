@@ -1,0 +1,137 @@
+"""Converts the API's messages to the value objects of types.py, and a caller's values to messages."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from datetime import datetime
+from difflib import get_close_matches
+from typing import Any, ParamSpec, TypeVar, cast
+
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from raftmq.client.types import BatchReceipt, PartitionOffsets, ProducerDescription, TopicDescription
+from raftmq.common.health.convert import cluster as cluster
+from raftmq.common.health.convert import cluster_version as cluster_version
+from raftmq.common.health.convert import node as node
+from raftmq.common.health.convert import operation as operation
+from raftmq.common.health.convert import partition as partition
+from raftmq.common.health.convert import replica as replica
+from raftmq.common.health.convert import server as server
+from raftmq.common.health.convert import topic as topic
+from raftmq.errors import InvalidArgument, UnknownPartition
+from raftmq.v1 import broker_pb2, types_pb2
+
+Fields = ParamSpec("Fields")
+Message = TypeVar("Message")
+
+
+def receipt(wire: types_pb2.Receipt, *, latency_us: int, attempts: int) -> BatchReceipt:
+    return BatchReceipt(
+        topic=wire.topic,
+        partition=wire.partition,
+        base_offset=wire.base_offset if wire.HasField("base_offset") else None,
+        count=wire.count,
+        leader_epoch=wire.leader_epoch,
+        log_index=wire.log_index,
+        append_time_ms=wire.append_time_ms,
+        replicas=tuple(wire.replicas),
+        duplicate=wire.duplicate,
+        queue_us=wire.queue_us,
+        sync_us=wire.sync_us,
+        replication_us=wire.replication_us,
+        latency_us=latency_us,
+        attempts=attempts,
+        topic_id=wire.topic_id,
+    )
+
+
+def offsets(wire: broker_pb2.PartitionOffsets) -> PartitionOffsets:
+    return PartitionOffsets(
+        wire.partition,
+        wire.log_start_offset,
+        wire.high_watermark,
+        wire.leader_epoch,
+        wire.offset_appended_at if wire.HasField("offset_appended_at") else None,
+        max(wire.log_start_offset, wire.group_start_offset),
+    )
+
+
+def producer(partition: int, wire: broker_pb2.ProducerInfo) -> ProducerDescription:
+    return ProducerDescription(
+        partition=partition,
+        producer_id=wire.producer_id,
+        producer_epoch=wire.producer_epoch,
+        first_sequence=wire.first_sequence,
+        last_sequence=wire.last_sequence,
+        last_offset=wire.last_offset,
+        last_append_time_ms=wire.last_appended.ToMilliseconds(),
+        expires_in_ms=wire.expires_in.ToMilliseconds(),
+    )
+
+
+def checked(kind: Callable[Fields, Message]) -> Callable[Fields, Message]:
+    """Returns a function that makes a message of the class `kind` from a caller's values. The function raises
+    InvalidArgument, naming the first field whose value or type is refused: protobuf's own error names none."""
+
+    def make(*args: Fields.args, **fields: Fields.kwargs) -> Message:
+        try:
+            return kind(*args, **fields)
+        except (TypeError, ValueError):
+            for name, value in fields.items():
+                try:
+                    cast(Any, kind)(**{name: value})
+                except (TypeError, ValueError) as error:
+                    raise InvalidArgument(f"{value!r} does not fit: {error}", field=name) from None
+            raise
+
+    return make
+
+
+def in_range(low: float, high: float, **values: float) -> None:
+    """Raises InvalidArgument, naming the first value that is no number, or not from `low` to `high`."""
+    for name, value in values.items():
+        if not isinstance(value, int | float):
+            raise InvalidArgument(f"{name} is a number, not {value!r}", field=name)
+        if not low <= value <= high:
+            raise InvalidArgument(f"{name} is {value}, not in {low} to {high}", field=name)
+
+
+def unknown_option(
+    name: str, what: str, known: Collection[str], elsewhere: Mapping[str, str], *, prefix: str = ""
+) -> InvalidArgument:
+    """The error for an option that `what` does not have. It suggests one of `known`: what `name` is called here, by
+    `elsewhere`, or a similar one. `prefix`: what precedes the option in the request."""
+    hint = elsewhere.get(name) or ", ".join(get_close_matches(name, known, n=1))
+    meant = f"; is {hint} meant?" if hint else f": there are {', '.join(sorted(known))}"
+    return InvalidArgument(f"{what} has no option {name}{meant}", field=prefix + name)
+
+
+def partitions_of(topic: TopicDescription, chosen: Sequence[int] | None) -> list[int]:
+    """The numbers of the `chosen` partitions; None: of all. Raises UnknownPartition."""
+    known = [partition.partition for partition in topic.partitions]
+    wanted = known if chosen is None else list(dict.fromkeys(chosen))
+    for number in wanted:
+        if number not in known:
+            raise UnknownPartition(f"{topic.name} has no partition {number}", field="partitions")
+    return wanted
+
+
+def to_timestamp(time: datetime, field: str) -> Timestamp:
+    """Raises InvalidArgument, naming `field`, for what is no time, or a time without a time zone."""
+    if not isinstance(time, datetime):
+        raise InvalidArgument(f"a datetime with a time zone is expected, not {time!r}", field=field)
+    if time.tzinfo is None:
+        raise InvalidArgument("a time needs a time zone: whose clock is meant?", field=field)
+    timestamp = Timestamp()
+    timestamp.FromDatetime(time)
+    return timestamp
+
+
+def to_duration(milliseconds: int, field: str = "timeout_ms") -> Duration:
+    """A length of time, as requests have it. Raises InvalidArgument, naming `field`, for what is no number."""
+    if not isinstance(milliseconds, int | float):
+        raise InvalidArgument(f"{field} is a number of milliseconds, not {milliseconds!r}", field=field)
+    duration = Duration()
+    duration.FromMilliseconds(milliseconds)
+    return duration

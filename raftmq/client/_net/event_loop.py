@@ -1,0 +1,320 @@
+"""How the client works with asyncio: the loop (and process) that an object belongs to, work that callers share, a loop
+on a thread for the blocking client, and iterations.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import inspect
+import os
+import select
+import threading
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from concurrent.futures import Executor, Future
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Generic, NoReturn, Self, TypeVar
+
+from raftmq.client._net.functions import OwnThreads, in_thread
+from raftmq.client.types import ConsumedBatch
+from raftmq.errors import Outcome, Unavailable
+
+
+class _Process:
+    with_channels = 0
+    """The process in which a channel was first opened; 0: none was opened. After fork() the threads of gRPC do not
+    exist in the child, and their locks stay locked: calls hang or end by a signal, also on new channels."""
+    is_child = False
+    """Whether this process was made by fork() after this module was imported."""
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=partial(setattr, _Process, "is_child", True))
+
+
+def check_threads() -> None:
+    """Raises RuntimeError where gevent or eventlet has replaced Python's threads, or what event loops wait by. gRPC
+    needs real ones: everything would wait for ever."""
+    if not (inspect.isbuiltin(_thread.start_new_thread) and inspect.isbuiltin(select.select)):
+        raise RuntimeError(
+            "raftmq cannot be used where gevent or eventlet has patched Python's threads: let the server run its "
+            "workers as threads or processes, as by `gunicorn -k gthread` and `celery -P threads`"
+        )
+
+
+def note_channel() -> None:
+    """Note that a gRPC channel is about to be opened. Raises RuntimeError in a process where no channel works."""
+    check_threads()
+    check_process()
+    _Process.with_channels = os.getpid()
+
+
+def check_process() -> None:
+    """Raises RuntimeError in a process that was forked from one with channels."""
+    if _Process.with_channels and _Process.with_channels != os.getpid():
+        refuse_after_fork()
+
+
+def refuse_after_fork() -> NoReturn:
+    raise RuntimeError(
+        "raftmq cannot be used after fork() in a child of a process that has connected: connect in the children only, "
+        'or start them by the methods "spawn" or "forkserver" of multiprocessing'
+    )
+
+
+def check_loop(what: str, loop: asyncio.AbstractEventLoop) -> None:
+    """Raises RuntimeError where another event loop runs than `loop`, which `what` belongs to."""
+    if asyncio.get_running_loop() is not loop:
+        check_process()
+        raise RuntimeError(
+            f"{what} belongs to another event loop, that of its first use: connect in each, or use raftmq.blocking, "
+            "which works in any thread"
+        )
+
+
+class Opened:
+    """The event loop that `what` ("the consumer") was opened in, if it was."""
+
+    __slots__ = ("_loop", "_thread", "_what")
+
+    def __init__(self, what: str) -> None:
+        self._what = what
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread = 0
+        """The thread that the loop ran in then."""
+
+    def here(self) -> None:
+        """Note that the object is opened, in the running event loop."""
+        self._loop = asyncio.get_running_loop()
+        self._thread = threading.get_ident()
+
+    @contextmanager
+    def opening(self) -> Iterator[None]:
+        """Like `here`, for a block that opens the object: iterations wait meanwhile. If it raises, nothing is open."""
+        self.here()
+        try:
+            yield
+        except BaseException:
+            self._loop = None
+            raise
+
+    def is_elsewhere(self) -> bool:
+        """Whether `check` would surely raise. For each record: until Python 3.12 ``get_running_loop`` makes a system
+        call. Another loop in the same thread is not noticed."""
+        return self._thread != threading.get_ident() or _Process.is_child
+
+    def check(self) -> None:
+        """Raises RuntimeError where the object was never opened, or in another event loop than the running one."""
+        if self._loop is None:
+            raise RuntimeError(f"{self._what} is not open: use it inside `async with`")
+        if self._loop is not asyncio.get_running_loop():
+            check_loop(self._what, self._loop)
+
+
+Result = TypeVar("Result")
+
+
+def is_cancelled() -> bool:
+    """Whether the current task is cancelled. If not, a CancelledError is gRPC's, for calls of a closed channel."""
+    task = asyncio.current_task()
+    return task is None or task.cancelling() > 0
+
+
+class SingleFlight(Generic[Result]):
+    """Runs `work` at most once at a time. Callers that ask meanwhile share its result, and may give up alone."""
+
+    def __init__(self, name: str, work: Callable[[], Coroutine[Any, Any, Result]]) -> None:
+        self._name = name
+        self._work = work
+        self._task: asyncio.Task[Result] | None = None
+
+    def start(self) -> asyncio.Task[Result]:
+        """Start the work, unless it runs."""
+        if self._task is None:
+            self._task = asyncio.create_task(self._work(), name=self._name)
+            self._task.add_done_callback(self._done)
+        return self._task
+
+    async def result(self, timeout_ms: int | None = None) -> Result:
+        """The result of the work. Raises its error, TimeoutError after `timeout_ms`, and Unavailable after `close`."""
+        task = self.start()
+        await asyncio.wait({task}, timeout=None if timeout_ms is None else timeout_ms / 1000)
+        if not task.done():
+            raise TimeoutError
+        if task.cancelled():
+            raise Unavailable("it was closed meanwhile", outcome=Outcome.NOT_APPLIED)
+        return task.result()
+
+    async def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+
+    def _done(self, task: asyncio.Task[Result]) -> None:
+        self._task = None
+        if not task.cancelled():
+            task.exception()  # Marks the error as retrieved: callers that still wait get it by `result`.
+
+
+R = TypeVar("R")
+
+
+class LoopThread:
+    """An event loop on a daemon thread.
+
+    **Exits.** A function of the program that calls ``sys.exit`` on this thread would end nothing but the thread.
+    Instead SystemExit is raised where the program waits for the client, in each of its threads, or by its next wait.
+    """
+
+    def __init__(self) -> None:
+        check_threads()
+        self._process = os.getpid()
+        self._loop = asyncio.new_event_loop()
+        self._waits: set[Future[Any]] = set()
+        """One for each thread of the program that waits in `run`."""
+        self._exit: BaseException | None = None
+        self._left: frozenset[Future[Any]] = frozenset()
+        """The waits that `_exit` has ended."""
+        self._is_exit_due = False
+        """`_exit` has ended no wait yet."""
+        self._is_stopping = False
+        self._thread = threading.Thread(target=self._run_loop, name="raftmq-client", daemon=True)
+        self._thread.start()
+
+    def _run_loop(self) -> None:
+        while not self._is_stopping:
+            try:
+                self._loop.run_forever()
+            except (SystemExit, KeyboardInterrupt) as error:
+                self.leave(error)  # the loop goes on: the program has yet to close what it has opened
+
+    @property
+    def is_here(self) -> bool:
+        """Whether the thread runs in this process. After fork() the child has this object, but not the thread."""
+        return self._process == os.getpid()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller runs on this thread."""
+        return threading.current_thread() is self._thread
+
+    def run(self, work: Coroutine[Any, Any, R]) -> R:
+        """Wait for the result of `work`, which is cancelled if the wait is interrupted."""
+        if not self.is_here:
+            work.close()
+            refuse_after_fork()
+        if self.is_current:
+            work.close()
+            raise RuntimeError("a callback on the client's own thread must not wait for the client: nothing would run")
+        future = asyncio.run_coroutine_threadsafe(work, self._loop)
+        self._waits.add(future)
+        try:
+            result = future.result()
+        except BaseException:
+            if future in self._left and self._exit is not None:
+                raise self._exit from None
+            future.cancel()
+            raise
+        finally:
+            self._waits.discard(future)
+        self.raise_exit()
+        return result
+
+    def leave(self, error: BaseException) -> None:
+        """Raise `error`, by which a function of the program ends the process, where the program waits. Only the first
+        time: afterwards the program waits until all is closed."""
+        if self._exit is None:
+            self._exit = error
+            waits = tuple(self._waits)
+            self._left = frozenset(waits)
+            ended = [future.cancel() for future in waits]
+            self._is_exit_due = True not in ended
+
+    def raise_exit(self) -> None:
+        """Raise the error that `leave` was told, if no wait has ended by it."""
+        if self._is_exit_due and self._exit is not None:
+            self._is_exit_due = False
+            raise self._exit
+
+    async def aside(self, work: Callable[[], R], pool: Executor | None = None) -> R:
+        """See `in_thread`: `work` may wait for the client there. Without a `pool` it gets a thread of its own."""
+        return await in_thread(work, pool or OwnThreads())
+
+    def soon(self, callback: Callable[[], None]) -> None:
+        if not self.is_here:
+            refuse_after_fork()
+        self._loop.call_soon_threadsafe(callback)
+
+    def stop(self) -> None:
+        try:
+            self.run(self._loop.shutdown_asyncgens())
+        finally:
+            self._is_stopping = True
+            self._loop.call_soon_threadsafe(self._loop.stop)
+            self._thread.join()
+            self._loop.close()
+
+
+T = TypeVar("T")
+
+
+class Batches:
+    """Iterates over the batches that `take` returns, until it returns None."""
+
+    def __init__(self, take: Callable[[], Awaitable[ConsumedBatch | None]]) -> None:
+        self._take = take
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> ConsumedBatch:
+        batch = await self._take()
+        if batch is None:
+            raise StopAsyncIteration
+        return batch
+
+    async def aclose(self) -> None:
+        """For ``contextlib.aclosing``, as generators have it. There is nothing to close."""
+
+
+class Waited(Generic[T]):
+    """Like `Batches`, for programs without an event loop, and for any objects: `take` runs on the loop of `thread`.
+
+    An exception of a signal handler, for example by Ctrl-C, may interrupt the wait when `take` has just returned an
+    object. The next call returns that object.
+    """
+
+    def __init__(self, thread: Callable[[], LoopThread], take: Callable[[], Coroutine[Any, Any, T | None]]) -> None:
+        self._thread = thread
+        self._take = take
+        self._taken: deque[T] = deque()
+
+    @property
+    def has_unseen(self) -> bool:
+        """Whether `take` has returned an object that no call has returned yet."""
+        return bool(self._taken)
+
+    def forget_unseen(self) -> None:
+        self._taken.clear()
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> T:
+        while True:
+            try:
+                return self._taken.popleft()
+            except IndexError:
+                if not self._thread().run(self._fill()):
+                    raise StopIteration from None
+
+    async def _fill(self) -> bool:
+        found = await self._take()
+        if found is not None:
+            self._taken.append(found)
+        return found is not None
+
+    def close(self) -> None:
+        """For ``contextlib.closing``, as generators have it. There is nothing to close."""

@@ -1,0 +1,287 @@
+"""Who this client is: it signs in once, and shows the session to every node with each call.
+
+    first call ──> sign in ──> metadata `authorization` of all later calls ──> UNAUTHENTICATED? sign in anew, once
+
+A call costs nothing more, as the metadata is made when the client signs in. A session is renewed before it expires.
+A password may change while the client runs, if it comes from a file or a function: see `PasswordLogin`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import os
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import grpc.aio
+
+from raftmq.client._net.event_loop import SingleFlight
+from raftmq.common.auth.scram import ClientExchange, ScramError
+from raftmq.common.auth.sessions import BY_CERTIFICATE
+from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated, Unavailable
+from raftmq.v1 import access_pb2
+
+if TYPE_CHECKING:
+    from raftmq.client._net.connection import NodeChannel
+    from raftmq.common.tls.client import Credentials
+    from raftmq.common.tls.pem import Pems
+
+USER_VARIABLE = "RAFTMQ_USER"
+PASSWORD_FILE_VARIABLE = "RAFTMQ_PASSWORD_FILE"  # noqa: S105  the name of a variable
+TOKEN_VARIABLE, TOKEN_FILE_VARIABLE = "RAFTMQ_TOKEN", "RAFTMQ_TOKEN_FILE"
+MECHANISM = "SCRAM-SHA-256"
+LOGIN_TIMEOUT_MS = 10_000
+RENEWED_AT = 0.8
+"""The part of a session's life after which it is renewed."""
+RENEW_AGAIN_S = 30.0
+"""After a renewal that failed."""
+NEW_PASSWORD_S = (0.25, 0.5, 1.0, 2.0, 4.0, 8.0)
+"""Pauses between looks for a new password."""
+
+Metadata = tuple[tuple[str, str], ...]
+Secret = str | Callable[[], str | Awaitable[str]]
+"""A password or a JSON web token, or what gets the present one. A function that is not asynchronous is called in a
+thread."""
+LoginCall = Any
+"""A call of ``raftmq.v1.Access/Login``."""
+
+
+GetToken = Callable[["NodeChannel"], Awaitable[tuple[str, float | None]]]
+"""Gets a token, at a node if that is necessary, and the seconds for which it is valid; None: that is not known."""
+
+
+class Session:
+    """The identity of one client, for all its connections. Calls that need a token at the same time share one login."""
+
+    def __init__(self, client_id: str = "", get_token: GetToken | None = None, *, signs_in_first: bool = True) -> None:
+        """`get_token` None: there is no other identity than the first. `signs_in_first` False: the client signs in only
+        once a node refuses it."""
+        self._plain: Metadata = (("raftmq-client-id", client_id),) if client_id else ()
+        self.metadata: Metadata | None = self._plain or None
+        """Of each call."""
+        self.is_signed_in = get_token is None or not signs_in_first
+        """False: there is to be a `sign_in` before the next call."""
+        self._get_token = get_token
+        self._signing_in = SingleFlight("raftmq-sign-in", self._sign_in)
+        self._channel: NodeChannel | None = None
+        """The one that was last in need of a token: it has a connection."""
+        self._timer: asyncio.TimerHandle | None = None
+        self._renewal: asyncio.Task[None] | None = None
+
+    def show(self, token: str) -> None:
+        self.metadata = (*self._plain, ("authorization", f"Bearer {token}"))
+        self.is_signed_in = True
+
+    async def sign_in(self, channel: NodeChannel) -> None:
+        """Sign in at the node of `channel`, if that was not done yet. Raises RaftmqError."""
+        if not self.is_signed_in:
+            self._channel = channel
+            await self._signing_in.result()
+
+    async def refused(self, shown: Metadata | None, channel: NodeChannel | None) -> bool:
+        """A node has refused a call with the metadata `shown`. Returns whether there is another identity to show.
+        Raises what keeps the client from signing in."""
+        if self._get_token is not None and self.metadata is shown:
+            self._channel = channel
+            await self._signing_in.result()
+        return self.metadata is not shown
+
+    async def _sign_in(self) -> None:
+        assert self._get_token is not None
+        assert self._channel is not None
+        token, valid_s = await self._get_token(self._channel)
+        self.show(token)
+        if valid_s is not None:
+            self._renew_in(valid_s * RENEWED_AT)
+
+    def _renew_in(self, seconds: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(max(seconds, RENEW_AGAIN_S), self._renew)
+
+    def _renew(self) -> None:
+        self._renewal = asyncio.create_task(self._renew_now(), name="raftmq-renew-session")
+
+    async def _renew_now(self) -> None:
+        try:
+            await self.refused(self.metadata, self._channel)
+        except Unauthenticated:
+            pass  # the next call tells
+        except RaftmqError:
+            self._renew_in(RENEW_AGAIN_S)
+
+    async def close(self) -> None:
+        """Idempotent."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._renewal is not None:
+            self._renewal.cancel()
+            await asyncio.wait({self._renewal})
+        await self._signing_in.close()
+
+
+async def _present(secret: Secret, field: str) -> str:
+    """Raises InvalidArgument where a function returns something else than text."""
+    if isinstance(secret, str):
+        return secret
+    made = secret() if inspect.iscoroutinefunction(secret) else await asyncio.to_thread(secret)
+    found: object = await made if inspect.isawaitable(made) else made
+    if not isinstance(found, str):
+        raise InvalidArgument(f"its function returns {type(found).__name__}, not str", field=field)
+    return found
+
+
+async def _token(source: Secret, _channel: NodeChannel) -> tuple[str, None]:
+    """A token of another system."""
+    return await _present(source, "token"), None
+
+
+class PasswordLogin:
+    """Gets sessions of a user, whose password may change while the client runs.
+
+    The cluster and the file or function learn of a new password one after the other. So a client that was signed in
+    looks for another one for some seconds, if that which it finds is not taken any more.
+    """
+
+    def __init__(self, user: str, password: Secret) -> None:
+        self._user = user
+        self._password = password
+        self._may_change = False
+
+    async def __call__(self, channel: NodeChannel) -> tuple[str, float]:
+        refused: str | None = None
+        problem: RaftmqError | None = None
+        for pause_s in (0.0, *NEW_PASSWORD_S):
+            await asyncio.sleep(pause_s)
+            try:
+                password = await _present(self._password, "password")
+                if password == refused:
+                    continue
+                refused = password
+                signed_in = await _login(partial(by_password, self._user, password), channel)
+            except (Unauthenticated, InvalidArgument) as error:  # InvalidArgument: there is no such file for a moment
+                if not self._may_change:
+                    raise
+                problem = error
+            else:
+                self._may_change = not isinstance(self._password, str)
+                return signed_in
+        assert problem is not None, "the first password was refused, or could not be read"
+        raise problem
+
+
+async def _login(talk: Callable[[LoginCall], Awaitable[access_pb2.Session]], channel: NodeChannel) -> tuple[str, float]:
+    """A token of the cluster's own."""
+    session = await channel.login(talk, timeout_ms=LOGIN_TIMEOUT_MS)
+    return session.token, session.expires_at.ToSeconds() - time.time()
+
+
+async def by_password(user: str, password: str, call: LoginCall) -> access_pb2.Session:
+    """Sign in by SCRAM: the password stays here."""
+    exchange = ClientExchange(MECHANISM, user, password)
+    try:
+        await call.write(access_pb2.LoginRequest(mechanism=MECHANISM, data=exchange.first()))
+        challenge = await _answer(call)
+        proof = await asyncio.to_thread(exchange.proof, challenge.data)  # takes some milliseconds, by design
+        await call.write(access_pb2.LoginRequest(data=proof))
+        last = await _answer(call)
+        exchange.finish(last.data)
+    except ScramError as error:
+        raise Unauthenticated(str(error)) from None
+    return last.session
+
+
+async def by_certificate(pems: Pems, call: LoginCall) -> access_pb2.Session:
+    """Sign in where the TLS handshake does not ask for the certificate."""
+    from raftmq.common.auth.assertions import make_assertion  # slow to import, and seldom needed
+
+    await call.write(access_pb2.LoginRequest(mechanism=BY_CERTIFICATE))
+    challenge = (await _answer(call)).data.decode()
+    shown = await asyncio.to_thread(make_assertion, pems, challenge)
+    await call.write(access_pb2.LoginRequest(data=shown))
+    return (await _answer(call)).session
+
+
+async def _by_certificate(credentials: Credentials, channel: NodeChannel) -> tuple[str, float]:
+    await asyncio.to_thread(credentials.refresh)  # it may have been renewed since
+    return await _login(partial(by_certificate, credentials.pems), channel)
+
+
+async def _answer(call: LoginCall) -> access_pb2.LoginResponse:
+    answer = await call.read()
+    if answer is grpc.aio.EOF:  # type: ignore[attr-defined]  # the stubs do not know it
+        raise Unavailable("the node has ended the login")
+    found: access_pb2.LoginResponse = answer
+    return found
+
+
+def session_of(
+    client_id: str, user: str | None, password: Secret | None, token: Secret | None, credentials: Credentials | None
+) -> Session:
+    """The identity that the parameters of ``connect`` describe, else the environment. Raises InvalidArgument.
+
+    The environment counts with TLS only: a token must not go over a plain connection, and a cluster on this machine
+    should not be asked for the users of another one.
+    """
+    if user is None and password is None and token is None and credentials is not None:
+        user, password, token = _environment()
+    if token is not None:
+        if user is not None or password is not None:
+            raise InvalidArgument("names a user by itself: leave out 'user' and 'password'", field="token")
+        if credentials is None:
+            raise InvalidArgument("is sent over TLS only: it needs 'tls'", field="token")
+        if not isinstance(token, str):
+            return Session(client_id, partial(_token, token))
+        session = Session(client_id)
+        session.show(token)
+        return session
+    if user is None and password is not None:
+        raise InvalidArgument("is required with a password", field="user")
+    if user is not None:
+        if password is None:
+            raise InvalidArgument("is required with a user", field="password")
+        return Session(client_id, PasswordLogin(user, password))
+    if credentials is not None and credentials.pems.key:
+        # Nodes usually see the certificate in the TLS handshake. One that does not ask for it there refuses the client.
+        return Session(client_id, partial(_by_certificate, credentials), signs_in_first=False)
+    return Session(client_id)
+
+
+def _environment() -> tuple[str | None, Secret | None, Secret | None]:
+    """User, password and token."""
+    user, file = os.environ.get(USER_VARIABLE), os.environ.get(PASSWORD_FILE_VARIABLE)
+    if not user:
+        token_file = os.environ.get(TOKEN_FILE_VARIABLE)
+        return None, None, SecretFile(Path(token_file)) if token_file else os.environ.get(TOKEN_VARIABLE) or None
+    if not file:
+        raise InvalidArgument(f"{USER_VARIABLE} is set: {PASSWORD_FILE_VARIABLE} names the file with the password")
+    return user, SecretFile(Path(file)), None
+
+
+class SecretFile:
+    """Gets what the first line of a file says now. A pipe, which can be read once only, is read once; and what was read
+    last counts while the file is being replaced."""
+
+    def __init__(self, path: Path) -> None:
+        """Raises InvalidArgument where it cannot be read."""
+        self._path = path.absolute()  # the program may change its directory
+        self._last = read_password(self._path)
+
+    def __call__(self) -> str:
+        if self._path.is_file():
+            with suppress(InvalidArgument):
+                self._last = read_password(self._path) or self._last
+        return self._last
+
+
+def read_password(file: Path) -> str:
+    """The first line of a file. Raises InvalidArgument."""
+    try:
+        return file.read_text(encoding="utf-8").partition("\n")[0].removesuffix("\r")
+    except (OSError, UnicodeDecodeError) as error:
+        raise InvalidArgument(f"the file {file} with the password cannot be read: {error}") from None

@@ -1,0 +1,418 @@
+"""The client's metadata of the cluster (nodes, topics, leaders, the time), and calls to the right node.
+
+The metadata may always be stale. Stale metadata costs a forwarded call, never correctness: every node forwards. Answers
+are merged by two numbers that only grow: the metadata version (topics, nodes) and each partition's leader epoch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Protocol, TypeVar
+
+import grpc.aio
+
+from raftmq.client._net import convert
+from raftmq.client._net.connection import Address, ConnectionPool, Load, NodeChannel
+from raftmq.client._net.event_loop import SingleFlight
+from raftmq.client.retry import RetryCheck, RetryPolicy, may_retry_read, may_retry_write
+from raftmq.client.types import NodeDescription, TopicDescription
+from raftmq.common import grpc_status
+from raftmq.errors import (
+    DeadlineExceeded,
+    Outcome,
+    PreconditionFailed,
+    RaftmqError,
+    Unauthenticated,
+    Unavailable,
+    UnknownNode,
+    UnknownProducer,
+    UnknownTopic,
+)
+from raftmq.v1 import broker_pb2, types_pb2
+
+
+class ClusterClock:
+    """The cluster's time. Nodes report the time with their metadata; between reports this clock counts on by
+    ``elapsed_ms``, which no user or time server sets."""
+
+    def __init__(self) -> None:
+        self._ahead_ms: float | None = None
+        """How far the cluster's time is ahead of ``elapsed_ms``; None: no node has reported the time."""
+
+    def synchronize(self, time_ms: int, asked_ms: float) -> None:
+        """A node answered a request that was sent at `asked_ms` (by ``elapsed_ms``), and its clock showed `time_ms`. So
+        this clock is never behind the node's, and ahead of it by at most the time that the answer took: a record with a
+        delay is not delivered too early. `time_ms` 0: the node's version does not report the time."""
+        if time_ms:
+            self._ahead_ms = time_ms - asked_ms
+
+    def time_ms(self) -> int:
+        """Milliseconds since the Unix epoch; by this machine's clock as long as no node has reported the time."""
+        return round(time.time() * 1000 if self._ahead_ms is None else elapsed_ms() + self._ahead_ms)
+
+
+def elapsed_ms() -> float:
+    """Milliseconds since an arbitrary moment. Sleep of the machine counts, where the system has such a clock."""
+    clock = getattr(time, "CLOCK_BOOTTIME", None)
+    return (time.monotonic() if clock is None else time.clock_gettime(clock)) * 1000
+
+
+REQUEST_TIMEOUT_MS = 3_000
+REFRESH_EVERY_S = 0.1
+QUICK_TIMEOUT_MS = 700
+"""A node that takes longer may be frozen: it is asked again only after all other nodes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Leader:
+    node_id: int | None
+    """None: no leader is known."""
+    epoch: int
+
+
+class ClusterImage:
+    """The client's image of the cluster, merged from the answers of nodes. Does no IO."""
+
+    def __init__(self) -> None:
+        self.cluster_id = ""
+        self.version = 0
+        self.nodes: dict[int, NodeDescription] = {}
+        self.topics: dict[str, TopicDescription] = {}
+        self._leaders: dict[tuple[str, int], Leader] = {}
+
+    def merge(self, answer: broker_pb2.GetMetadataResponse) -> None:
+        """Merge what is newer in `answer`. Raises PreconditionFailed where the answer comes from another cluster."""
+        self.check_cluster(answer.header.cluster_id)
+        if answer.metadata_version >= self.version:
+            self.version = answer.metadata_version
+            self.nodes = {n.node_id: convert.node(n) for n in answer.nodes}
+            topics = {t.name: convert.topic(t) for t in answer.topics}
+            self._forget_recreated(topics)
+            self.topics = topics
+        for topic in answer.topics:
+            known = self.topics.get(topic.name)
+            if known is None or known.topic_id != topic.topic_id:
+                continue
+            for p in topic.partitions:
+                self.note_leader(topic.name, p.partition, p.leader_node_id or None, p.leader_epoch)
+
+    def note_topic(self, name: str, topic: broker_pb2.TopicInfo | None, version: int) -> None:
+        """A topic was created, or deleted (None), by the metadata's `version`. Older answers count no more."""
+        assert version > self.version
+        self.version, self.topics = version, dict(self.topics)
+        for p in old.partitions if (old := self.topics.pop(name, None)) else ():
+            self._leaders.pop((name, p.partition), None)
+        if topic is not None:
+            self.topics[name] = convert.topic(topic)
+            for new in topic.partitions:
+                self.note_leader(name, new.partition, new.leader_node_id or None, new.leader_epoch)
+
+    def check_cluster(self, cluster_id: str) -> None:
+        """Raises PreconditionFailed when a reply comes from another cluster than all replies before."""
+        if not self.cluster_id:
+            self.cluster_id = cluster_id
+        elif cluster_id and cluster_id != self.cluster_id:
+            raise PreconditionFailed(
+                f"this client talks to cluster {self.cluster_id}, but a node of cluster {cluster_id} answered",
+                outcome=Outcome.UNKNOWN,
+            )
+
+    def note_leader(self, topic: str, partition: int, node_id: int | None, epoch: int) -> None:
+        """Note a partition's leader. Older epochs are ignored; within an epoch a known leader is not replaced."""
+        known = self._leaders.get((topic, partition))
+        if known is None or epoch > known.epoch or (epoch == known.epoch and known.node_id is None):
+            self._leaders[topic, partition] = Leader(node_id, epoch)
+
+    def leader(self, topic: str, partition: int) -> Leader:
+        return self._leaders.get((topic, partition), Leader(None, 0))
+
+    def has_grown(self, topic: str, partitions: int) -> bool:
+        """Whether `topic` has fewer partitions in this image than the number that a node reported."""
+        known = self.topics.get(topic)
+        return known is not None and len(known.partitions) < partitions
+
+    def topic_id(self, topic: str) -> int | None:
+        """Id of the topic that has this name now; None: there is none. A topic that is created again has another id."""
+        known = self.topics.get(topic)
+        return None if known is None else known.topic_id
+
+    def has_partition(self, topic: str, partition: int) -> bool:
+        known = self.topics.get(topic)
+        return known is not None and partition < len(known.partitions)
+
+    def _forget_recreated(self, topics: dict[str, TopicDescription]) -> None:
+        """Forget the leaders of topics that were deleted. A topic created again under the same name counts its leader
+        epochs from the start, so that the old epochs must not be compared with them."""
+        for name, old in self.topics.items():
+            new = topics.get(name)
+            if new is None or new.topic_id != old.topic_id:
+                for p in old.partitions:
+                    self._leaders.pop((name, p.partition), None)
+
+
+class MetadataCache:
+    """Keeps a `ClusterImage` up to date. Callers that ask during a refresh share its result."""
+
+    def __init__(self, pool: ConnectionPool, bootstrap: Sequence[Address]) -> None:
+        self.image = ClusterImage()
+        self.clock = ClusterClock()
+        self._pool = pool
+        self._bootstrap = tuple(bootstrap)
+        self.watchers: set[Callable[[], None]] = set()
+        """Called, in no order, after topics have changed in the image."""
+        self._refreshed = SingleFlight("raftmq-metadata", self._refresh)
+        self._refreshed_at = 0.0
+        """When `refresh_soon` last started a refresh, by the event loop's clock."""
+        self._turn = 0
+
+    def channels(self) -> list[NodeChannel]:
+        """Channels to all known nodes, beginning with another one each time; those that have just failed come last."""
+        nodes = [self._pool.advertised(n.host, n.port) for _, n in sorted(self.image.nodes.items())]
+        if nodes:
+            self._turn = (self._turn + 1) % len(nodes)
+            nodes = nodes[self._turn :] + nodes[: self._turn]
+        nodes += [self._pool.at(address) for address in self._bootstrap]
+        return sorted(dict.fromkeys(nodes), key=lambda channel: channel.avoided)
+
+    def node(self, node_id: int) -> NodeChannel:
+        """The channel to one node. Raises UnknownNode."""
+        node = self.image.nodes.get(node_id)
+        if node is None:
+            raise UnknownNode(f"no node {node_id} in this cluster: there are {sorted(self.image.nodes)}")
+        return self._pool.advertised(node.host, node.port)
+
+    def described(self, node: NodeDescription) -> NodeChannel:
+        """The channel to a node that another node has described."""
+        return self._pool.advertised(node.host, node.port)
+
+    async def refresh(self, timeout_ms: int | None = None) -> None:
+        """Refresh the image from any node. Raises the last node's error when no node answers, and TimeoutError after
+        `timeout_ms`: the refresh continues, and a later caller may still get its result."""
+        self._pool.check()
+        await self._refreshed.result(timeout_ms)
+
+    def refresh_soon(self) -> None:
+        """Refresh the image in the background, again after `REFRESH_EVERY_S`: the node that answered may be behind."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._refreshed_at + REFRESH_EVERY_S:
+            self._refreshed_at = now
+            self._refreshed.start()
+
+    async def topic(self, name: str) -> TopicDescription:
+        """The description of a topic. Raises UnknownTopic only when every node that answers lacks the topic: some nodes
+        may be behind the node that created it. When no node answers, raises the last node's error."""
+        if name not in self.image.topics:
+            await self.refresh()
+        for channel in self.channels():
+            if name in self.image.topics:
+                break
+            with contextlib.suppress(RaftmqError):  # A node has answered: others' failures say nothing about the topic.
+                await self._ask(channel)
+        if name not in self.image.topics:
+            raise UnknownTopic(f"no topic {name!r}", field="topic")
+        return self.image.topics[name]
+
+    def learn(self, name: str, topic: broker_pb2.TopicInfo | None, version: int) -> bool:
+        """Take what the answer to this client's own change says of a topic, instead of asking for all topics, of which
+        there may be thousands. False: the image has to be refreshed all the same."""
+        if not self.image.nodes or version <= self.image.version:
+            return False
+        self.image.note_topic(name, topic, version)
+        for watcher in tuple(self.watchers):
+            watcher()
+        return True
+
+    async def close(self) -> None:
+        await self._refreshed.close()
+
+    async def _refresh(self) -> None:
+        last_error: RaftmqError = Unavailable("no node is known", outcome=Outcome.NOT_APPLIED)
+        loop, channels = asyncio.get_running_loop(), self.channels()
+        for timeout_ms in (QUICK_TIMEOUT_MS, REQUEST_TIMEOUT_MS):
+            slow: list[NodeChannel] = []
+            for channel in channels:
+                asked = loop.time()
+                try:
+                    await self._ask(channel, timeout_ms)
+                except Unauthenticated:
+                    raise  # all nodes know the same users, and count failed logins
+                except RaftmqError as error:
+                    last_error = error
+                    if loop.time() - asked >= timeout_ms / 1000:
+                        slow.append(channel)
+                else:
+                    return
+            channels = slow
+        raise last_error
+
+    async def _ask(self, channel: NodeChannel, timeout_ms: int = REQUEST_TIMEOUT_MS) -> None:
+        asked_ms = elapsed_ms()
+        answer = await channel.call(channel.broker.GetMetadata, broker_pb2.GetMetadataRequest(), timeout_ms=timeout_ms)
+        topics = self.image.topics
+        self.image.merge(answer)
+        self.clock.synchronize(answer.time_ms, asked_ms)
+        if self.image.topics is not topics:
+            for watcher in tuple(self.watchers):
+                watcher()
+
+
+class HasHeader(Protocol):
+    """Every reply of raftmq."""
+
+    @property
+    def header(self) -> types_pb2.ResponseHeader: ...
+
+
+SHARES = 3
+"""The number of silent nodes that use up the time of a call that may be repeated: each gets a third of it."""
+
+Request = TypeVar("Request")
+Reply = TypeVar("Reply", bound=HasHeader)
+Select = Callable[[NodeChannel], "grpc.aio.UnaryUnaryMultiCallable[Request, Reply]"]
+"""Selects the method to call: ``lambda node: node.broker.Fetch``."""
+
+
+class Router:
+    """Sends calls to nodes, and updates the metadata from their answers."""
+
+    def __init__(self, metadata: MetadataCache, policy: RetryPolicy) -> None:
+        self.metadata = metadata
+        self.policy = policy
+        self.sentries: set[tuple[str, int | None]] = set()
+        """(topic, node) where a fetch waits that is answered within seconds: see ``PartitionFetcher``."""
+
+    async def to_partition(
+        self,
+        topic: str,
+        partition: int,
+        select: Select[Request, Reply],
+        request: Request,
+        *,
+        timeout_ms: int,
+        left_ms: int | None = None,
+        rack: str = "",
+        load: Load | None = None,
+    ) -> Reply:
+        """Call a partition's leader once, or a replica of the partition in `rack` that is in sync. Where the error says
+        that the metadata is stale, the metadata is refreshed before the error is raised, so that the next attempt goes
+        to the right node. The refresh must end `left_ms` after the beginning of this call; None: after twice
+        `timeout_ms`. `load`: see `NodeChannel.call`."""
+        until = asyncio.get_running_loop().time() + (2 * timeout_ms if left_ms is None else left_ms) / 1000
+        channel = (self._channel_in(rack, topic, partition) if rack else None) or self._channel_for(topic, partition)
+        answer = channel.call(select(channel), request, timeout_ms=timeout_ms, load=load)
+        return await self._learning(topic, partition, answer, until)
+
+    async def produce(
+        self, request: broker_pb2.ProduceRequest, *, timeout_ms: int, left_ms: int, stream: bool, load: Load | None
+    ) -> broker_pb2.ProduceResponse:
+        """Like `to_partition`, with Produce: in a call of its own, or (`stream`) on the channel's stream."""
+        topic, partition = request.topic, request.partition
+        if not stream:
+            return await self.to_partition(
+                topic, partition, lambda node: node.broker.Produce, request,
+                timeout_ms=timeout_ms, left_ms=left_ms, load=load,
+            )  # fmt: skip
+        until = asyncio.get_running_loop().time() + left_ms / 1000
+        channel = self._channel_for(topic, partition)
+        return await self._learning(topic, partition, channel.produce(request, timeout_ms=timeout_ms, load=load), until)
+
+    async def _learning(self, topic: str, partition: int, answer: Awaitable[Reply], until: float) -> Reply:
+        try:
+            reply = await answer
+        except RaftmqError as error:
+            # A node that does not know a producer may lead another topic of the same name, or lead no more.
+            is_doubtful = isinstance(error, (DeadlineExceeded, UnknownProducer))
+            if error.refresh_metadata or grpc_status.is_bare(error) or is_doubtful:
+                await self.refresh_quietly(int((until - asyncio.get_running_loop().time()) * 1000))
+            raise
+        header = reply.header
+        self.metadata.image.check_cluster(header.cluster_id)
+        if header.leader_node_id:
+            self.metadata.image.note_leader(topic, partition, header.leader_node_id, header.leader_epoch)
+        if self.metadata.image.has_grown(topic, header.topic_partitions):
+            self.metadata.refresh_soon()
+        return reply
+
+    async def to_any(
+        self, select: Select[Request, Reply], request: Request, *, timeout_ms: int, judge: RetryCheck
+    ) -> Reply:
+        """Call one node after the other while `judge` allows another attempt, for `timeout_ms` in all. If `judge`
+        allows another attempt after a node was silent, no node gets more than a third of the time. Raises the last
+        error; but if that only says that a node cannot be reached, and another gave a better reason, that."""
+        said: RaftmqError | None = None
+        deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
+        share_ms = timeout_ms // SHARES if judge(DeadlineExceeded("no answer")) else timeout_ms
+
+        async def attempt() -> Reply:
+            nonlocal said
+            left_ms = int((deadline - asyncio.get_running_loop().time()) * 1000)
+            channel = self.metadata.channels()[0]
+            try:
+                reply = await channel.call(select(channel), request, timeout_ms=max(1, min(left_ms, share_ms)))
+            except RaftmqError as error:
+                said = said if type(error) is Unavailable else error
+                raise
+            self.metadata.image.check_cluster(reply.header.cluster_id)
+            return reply
+
+        try:
+            return await self.policy.call(attempt, judge, timeout_ms=timeout_ms)
+        except Unavailable as error:
+            # With most nodes dead, the last node asked is probably dead, too. A missing quorum is the better reason.
+            if said is None or type(error) is not Unavailable or error.outcome is not Outcome.NOT_APPLIED:
+                raise
+            raise said from None
+
+    async def refresh_quietly(self, timeout_ms: int | None = None) -> None:
+        """Refresh the metadata if any node answers in time. Errors are dropped: no node has to answer, and the error
+        that caused the refresh must not be hidden by another."""
+        with contextlib.suppress(RaftmqError, TimeoutError):
+            await self.metadata.refresh(None if timeout_ms is None else max(0, timeout_ms))
+
+    def _channel_in(self, rack: str, topic: str, partition: int) -> NodeChannel | None:
+        """A node of `rack` with a replica that is in sync, as far as the metadata says; the leader comes before other
+        replicas. If the replica is no longer in sync, the node notices that and asks the leader."""
+        image = self.metadata.image
+        leader = image.leader(topic, partition).node_id
+        known = image.topics.get(topic)
+        described = [] if known is None else [info for info in known.partitions if info.partition == partition]
+        near = [
+            node
+            for info in described
+            for node in (*((leader,) if leader is not None else ()), *info.in_sync)
+            if node in image.nodes and image.nodes[node].rack == rack
+        ]
+        channels = [self.metadata.node(node) for node in near]
+        return next((channel for channel in channels if not channel.avoided), None)
+
+    def _channel_for(self, topic: str, partition: int) -> NodeChannel:
+        leader = self.metadata.image.leader(topic, partition).node_id
+        others = self.metadata.channels
+        if leader is None or leader not in self.metadata.image.nodes:
+            return others()[0]
+        channel = self.metadata.node(leader)
+        if not channel.avoided:
+            return channel
+        detour = others()[0]
+        return channel if detour.avoided else detour
+
+
+DEFAULT_TIMEOUT_MS = 15_000
+
+
+class ClientPart:
+    """A part of the client, such as ``client.admin``: calls that any node takes."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+
+    async def _read(self, select: Select[Request, Reply], request: Request, timeout_ms: int) -> Reply:
+        return await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_read)
+
+    async def _write(self, select: Select[Request, Reply], request: Request, timeout_ms: int) -> Reply:
+        """Make a change, again only if it surely was not applied."""
+        return await self._router.to_any(select, request, timeout_ms=timeout_ms, judge=may_retry_write)

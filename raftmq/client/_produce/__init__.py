@@ -1,0 +1,1 @@
+"""Private: batching, sending and retrying the records of a producer."""

@@ -1,0 +1,311 @@
+"""Records that a producer holds until they are acknowledged: batches, and the budget that limits their bytes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from itertools import repeat
+from typing import Any, NamedTuple
+
+from raftmq.client.types import Acks, BatchReceipt, Compression, RecordReceipt, make_rows
+from raftmq.core.records.batch import COUNT_MAX, FLAG_TRANSACTIONAL, decode_records, seal_batch
+from raftmq.core.records.wire import encode_records
+from raftmq.errors import InvalidArgument, MessageTooLarge, Outcome, RaftmqError, Unavailable
+from raftmq.v1 import types_pb2
+
+BATCH_HEADER_BYTES = 128
+"""Upper bound of the header that is sent beside the records."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProducerSettings:
+    """See `Client.producer`. Times in milliseconds."""
+
+    acks: Acks
+    linger_ms: float
+    max_batch_bytes: int
+    max_batch_records: int
+    max_in_flight: int
+    delivery_timeout_ms: int
+    request_timeout_ms: int
+    idempotent: bool
+    compression: Compression
+    stream: bool = False
+    """Batches are sent on ProduceStream, not in a call each."""
+    in_transaction: bool = False
+    """Records count with their transaction, which is none without one of them."""
+
+
+_CERTAINTY = {Outcome.NOT_APPLIED: 0, Outcome.UNKNOWN: 1, Outcome.APPLIED: 2}
+
+
+class Identity(NamedTuple):
+    """The identity under which a producer numbers its batches. Producer id 0: the producer is not idempotent."""
+
+    producer_id: int
+    epoch: int
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedRecords:
+    """Checked records, encoded as in a ``RecordSet``: they are not checked again."""
+
+    data: bytes
+    size: int
+    """Bytes that the records count for in buffers and batches; at least their real size."""
+    count: int = 1
+    first_timestamp_ms: int = 0
+    last_timestamp_ms: int = 0
+    priority: int = 0
+    """The highest of them."""
+
+
+class ProducerBatch:
+    """Records of a partition that are sent together, with the futures of the callers that wait for them.
+
+    open (`add`) -> sealed (`seal`) -> numbered (`number`, idempotent producers only) -> `succeed` or `fail`, once.
+    """
+
+    def __init__(
+        self,
+        settings: ProducerSettings,
+        on_finished: Callable[[ProducerBatch], None],
+        whole: asyncio.Future[BatchReceipt] | None = None,
+    ) -> None:
+        loop = asyncio.get_running_loop()
+        self.created = loop.time()
+        self.deadline = self.created + settings.delivery_timeout_ms / 1000
+        self.size = 0
+        """Upper bound of the serialised records before compression, in bytes."""
+        self.count = 0
+        self.message: types_pb2.RecordBatch | None = None
+        self.expected_offset: int | None = None
+        """Append the batch only if it gets this offset."""
+        self.sequence: int | None = None
+        self.attempts = 0
+        self.outcome = Outcome.NOT_APPLIED
+        """The strongest outcome of all attempts so far, in the order NOT_APPLIED, UNKNOWN, APPLIED."""
+        self.last_error: RaftmqError | None = None
+        self.last_rejection: RaftmqError | None = None
+        """Why the last attempt was rejected. An attempt that the end of the delivery time cuts short does not count."""
+        self.error: RaftmqError | None = None
+        """Why the batch has failed for good."""
+        # As the loop's ``create_future``, without a call of a Python function for each.
+        self._create_future: Callable[[], asyncio.Future[Any]] = partial(asyncio.Future, loop=loop)
+        self.finished: asyncio.Future[None] = self._create_future()
+        self.whole = whole
+        self._records: list[bytes] = []
+        self._keys: list[bytes | None] = []
+        self._values: list[bytes] = []
+        """Plain records, which are encoded all at once. They follow `_records`."""
+        self._first_timestamp_ms = self._last_timestamp_ms = self._priority = 0
+        self._futures: list[asyncio.Future[RecordReceipt]] = []
+        self._on_finished = on_finished
+        self._settings = settings
+
+    def add(self, records: EncodedRecords) -> None:
+        assert self.message is None
+        self._encode_plain()
+        self._records.append(records.data)
+        if not self.count:
+            self._first_timestamp_ms = records.first_timestamp_ms
+        self._last_timestamp_ms = records.last_timestamp_ms
+        self._priority = max(self._priority, records.priority)
+        self.count += records.count
+        self.size += records.size
+
+    def add_promised(
+        self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0
+    ) -> asyncio.Future[RecordReceipt]:
+        """Like `add` for a single record, with a future for its receipt: all records of a batch have one, or none."""
+        self._encode_plain()
+        self._records.append(data)
+        if not self.count:
+            self._first_timestamp_ms = timestamp_ms
+        self._last_timestamp_ms = timestamp_ms
+        if priority > self._priority:
+            self._priority = priority
+        self.count += 1
+        self.size += size
+        future = self._create_future()
+        self._futures.append(future)
+        return future
+
+    def add_plain(self, value: bytes, key: bytes | None, size: int) -> asyncio.Future[RecordReceipt]:
+        """Like `add_promised`, for a record that has a value, perhaps a key, and nothing else."""
+        self._values.append(value)
+        self._keys.append(key)
+        self._last_timestamp_ms = 0
+        self.count += 1
+        self.size += size
+        future = self._create_future()
+        self._futures.append(future)
+        return future
+
+    def _encode_plain(self) -> None:
+        if self._values:
+            self._records.append(encode_records(self._keys, self._values))
+            self._keys, self._values = [], []
+
+    def seal(self) -> None:
+        """Join and compress the records. Raises InvalidArgument where there are too many records, or none."""
+        assert self.message is None
+        if not 1 <= self.count <= COUNT_MAX:
+            raise InvalidArgument(f"a batch has 1 to {COUNT_MAX} records, not {self.count}", field="records")
+        self._encode_plain()
+        header = types_pb2.BatchHeader(
+            count=self.count,
+            first_timestamp_ms=self._first_timestamp_ms,
+            last_timestamp_ms=self._last_timestamp_ms,
+            priority=self._priority,
+            flags=FLAG_TRANSACTIONAL if self._settings.in_transaction else 0,
+        )
+        self.message = seal_batch(header, b"".join(self._records), self._settings.compression.value)
+        self._records = []
+
+    def number(self, identity: Identity, sequence: int) -> None:
+        assert self.message is not None
+        assert self.sequence is None
+        self.sequence = sequence
+        header = self.message.header
+        header.producer_id, header.producer_epoch = identity
+        header.first_sequence = sequence
+
+    def unnumber(self) -> None:
+        """Remove the batch's sequence number. A batch that may have been applied could be stored twice then."""
+        assert self.outcome is Outcome.NOT_APPLIED
+        self.sequence = None
+
+    @property
+    def is_divisible(self) -> bool:
+        """Whether the batch may be split: it surely was not applied, and need not be appended as a whole."""
+        return self.outcome is Outcome.NOT_APPLIED and self.whole is None and self.count > 1
+
+    def halves(self) -> tuple[ProducerBatch, ProducerBatch]:
+        """Two sealed batches that replace this batch. It is finished when both of them are."""
+        assert self.is_divisible
+        assert self.message is not None
+        records = decode_records(self.message.header, self.message.records)
+        middle = self.count // 2
+        second_size = sum(record.ByteSize() for record in records[middle:])
+        first = self._part(records[:middle], self._futures[:middle], self.size - second_size)
+        second = self._part(records[middle:], self._futures[middle:], second_size)
+
+        def finished(_: asyncio.Future[None]) -> None:
+            if first.finished.done() and second.finished.done() and not self.finished.done():
+                self.finished.set_result(None)
+
+        first.finished.add_done_callback(finished)
+        second.finished.add_done_callback(finished)
+        return first, second
+
+    def _part(
+        self, records: list[types_pb2.Record], futures: list[asyncio.Future[RecordReceipt]], size: int
+    ) -> ProducerBatch:
+        part = ProducerBatch(self._settings, self._on_finished)
+        part.created, part.deadline, part._futures = self.created, self.deadline, futures
+        part.attempts, part.last_error = self.attempts, self.last_error
+        data, priority = types_pb2.RecordSet(records=records).SerializeToString(), max(one.priority for one in records)
+        part.add(EncodedRecords(data, size, len(records), records[0].timestamp_ms, records[-1].timestamp_ms, priority))
+        part.seal()
+        return part
+
+    def note(self, outcome: Outcome) -> None:
+        """An attempt failed with this outcome. The strongest counts: a later NOT_APPLIED undoes no earlier attempt."""
+        if _CERTAINTY[outcome] > _CERTAINTY[self.outcome]:
+            self.outcome = outcome
+
+    def succeed(self, receipt: BatchReceipt) -> None:
+        if self.whole is not None and not self.whole.done():
+            self.whole.set_result(receipt)
+        receipts = make_rows(RecordReceipt, repeat(receipt), range(len(self._futures)))
+        for future, own in zip(self._futures, receipts, strict=True):
+            if not future.done():  # A caller may have cancelled its future.
+                future.set_result(own)
+        self._finish()
+
+    def fail(self, error: RaftmqError) -> None:
+        self.error = error
+        if self.whole is not None and not self.whole.done():
+            self.whole.set_exception(error)
+        for future in self._futures:
+            if not future.done():
+                future.set_exception(error)
+        self._finish()
+
+    def excuse(self) -> None:
+        """The program is told of the error elsewhere: asyncio need not log that nobody has looked at the receipts."""
+        for future in self._futures:
+            if not future.cancelled():
+                future.exception()
+
+    def _finish(self) -> None:
+        assert not self.finished.done()
+        self.finished.set_result(None)
+        self._on_finished(self)
+
+
+class BufferBudget:
+    """Limits the bytes that wait in a producer. Callers that find no room wait in order."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self.used = 0
+        self._line: deque[tuple[int, asyncio.Future[None]]] = deque()
+        self._waking = 0
+        """Callers that got their bytes and have not run since. Nobody may overtake them, or the order would be lost."""
+        # Invariant: used <= limit; the first in line does not fit, or a caller is waking, which calls `_admit` again.
+
+    def try_take(self, size: int) -> bool:
+        """Take `size` bytes if they are free and no caller waits. Raises MessageTooLarge above the limit."""
+        if size > self.limit:
+            raise MessageTooLarge(f"{size} bytes do not fit a buffer of {self.limit}", field="buffer_bytes")
+        if self._line or self._waking or self.used + size > self.limit:
+            return False
+        self.used += size
+        return True
+
+    async def take(self, size: int) -> None:
+        """Take `size` bytes, in turn. Raises MessageTooLarge, and Unavailable when the producer closes meanwhile."""
+        if self.try_take(size):
+            return
+        turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._line.append((size, turn))
+        try:
+            await turn
+        except asyncio.CancelledError:
+            if turn.done() and not turn.cancelled() and turn.exception() is None:
+                self._waking -= 1
+                self.give(size)  # The bytes were granted at the moment of the cancellation.
+            else:
+                self._line = deque(waiter for waiter in self._line if waiter[1] is not turn)
+                self._admit()
+            raise
+        self._waking -= 1
+        self._admit()
+
+    def give(self, size: int) -> None:
+        self.used -= size
+        assert self.used >= 0
+        self._admit()
+
+    def close(self) -> None:
+        """End the wait of all callers with Unavailable."""
+        line, self._line = self._line, deque()
+        for _, turn in line:
+            if not turn.done():
+                turn.set_exception(Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED))
+
+    def _admit(self) -> None:
+        while self._line:
+            size, turn = self._line[0]
+            if not turn.done():
+                if self.used + size > self.limit:
+                    return
+                self.used += size
+                self._waking += 1
+                turn.set_result(None)
+            self._line.popleft()

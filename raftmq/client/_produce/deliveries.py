@@ -1,0 +1,90 @@
+"""Tells a program what became of the records that it has posted: by their callbacks, or else, where they failed, by the
+log."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable, Callable
+
+from raftmq.client._net.event_loop import LoopThread
+from raftmq.client.types import RecordReceipt
+from raftmq.errors import RaftmqError
+
+_log = logging.getLogger("raftmq.producer")
+
+LOG_EVERY_S = 1.0
+"""Thousands of records may fail at once: they share a line in the log."""
+
+DeliveryCallback = Callable[[RecordReceipt | RaftmqError], object]
+"""Called once for each record, on the client's thread: it must be quick, and must not wait for the client. It may be an
+``async def``, which runs in the client's event loop."""
+
+
+class Deliveries:
+    """For the records of one producer, on the client's thread."""
+
+    def __init__(self, topic: str, thread: LoopThread) -> None:
+        self._topic = topic
+        self._thread = thread
+        self._telling: set[asyncio.Task[None]] = set()
+        """Asynchronous callbacks that have not ended yet."""
+        self._lost: list[RaftmqError] = []
+        """Errors that are not logged yet."""
+        self._logging: asyncio.TimerHandle | None = None
+
+    def tell(
+        self, callback: DeliveryCallback | None, end: RecordReceipt | RaftmqError, is_told: Callable[[], None]
+    ) -> None:
+        """Tell the `end` of a record, and call `is_told` afterwards."""
+        result: object = None
+        try:
+            if callback is not None:
+                result = callback(end)
+            elif isinstance(end, RaftmqError):
+                self._log_soon(end)
+        except BaseException as error:  # noqa: BLE001  it must not stop other records
+            self._failed(error)
+        if inspect.isawaitable(result):
+            telling = asyncio.create_task(self._await(result, is_told), name="raftmq-on-delivery")
+            self._telling.add(telling)
+            telling.add_done_callback(self._telling.discard)
+        else:
+            is_told()
+
+    async def _await(self, result: Awaitable[object], is_told: Callable[[], None]) -> None:
+        try:
+            await result
+        except BaseException as error:  # noqa: BLE001
+            self._failed(error)
+        finally:
+            is_told()
+
+    def _failed(self, error: BaseException) -> None:
+        if isinstance(error, SystemExit | KeyboardInterrupt):
+            self._thread.leave(error)
+        else:
+            context = {"message": "a delivery callback failed", "exception": error}
+            asyncio.get_running_loop().call_exception_handler(context)
+
+    def _log_soon(self, error: RaftmqError) -> None:
+        self._lost.append(error)
+        if self._logging is None:
+            self._logging = asyncio.get_running_loop().call_later(LOG_EVERY_S, self._log)
+
+    def _log(self) -> None:
+        lost, self._lost, self._logging = self._lost, [], None
+        _log.error(
+            "%d posted records were not delivered to topic %s, the first of them because of: %s (%s, outcome %s). "
+            "`on_delivery` is told of each",
+            len(lost), self._topic, lost[0], lost[0].reason, lost[0].outcome.value,
+        )  # fmt: skip
+
+    async def end(self) -> None:
+        """Return when all asynchronous callbacks have ended, and all errors are logged."""
+        if self._telling:
+            await asyncio.wait(self._telling)
+        if self._logging is not None:
+            self._logging.cancel()
+            self._log()

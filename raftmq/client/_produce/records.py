@@ -1,0 +1,144 @@
+"""Encodes records, with the broker's checks: an error names the field, and nothing was sent.
+
+A producer's records are checked and encoded each by itself: an invalid record must fail alone, not with its batch. One
+that has only a key, a value and headers is written without a message of protobuf: it is the common one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+from raftmq.client._net.router import ClusterClock
+from raftmq.client._produce.accumulator import EncodedRecords
+from raftmq.client.types import Acks, Headers, NewRecord
+from raftmq.core.records.batch import PRIORITY_MAX, TIMESTAMP_MAX_MS, check_records, check_schedule, plain_records
+from raftmq.core.records.wire import encode_headers, encode_record, encode_records, encode_with_headers
+from raftmq.errors import InvalidArgument
+from raftmq.v1 import types_pb2
+
+DELAY_MAX_MS = 100 * 366 * 24 * 3_600_000
+RECORD_BYTES = 16
+"""What a record counts for in addition to its encoded bytes: it takes memory, however short it is."""
+
+
+def to_record(record: NewRecord, clock: ClusterClock) -> types_pb2.Record:
+    """Raises InvalidArgument."""
+    try:
+        message = types_pb2.Record(key=record.key, value=record.value, timestamp_ms=record.timestamp_ms or 0)
+        for name, content in record.headers:
+            message.headers.add(name=name, value=content)
+        deliver_at_ms = due(record.deliver_at_ms, record.deliver_after_ms, clock)
+        schedule(message, deliver_at_ms, record.expires_at_ms, record.priority)
+    except (AttributeError, TypeError, ValueError):
+        check_types(record)
+        raise
+    return message
+
+
+def encode(record: NewRecord, clock: ClusterClock) -> EncodedRecords:
+    """Raises InvalidArgument."""
+    try:
+        stamp = record.timestamp_ms or 0
+        if not 0 <= stamp <= TIMESTAMP_MAX_MS:
+            raise InvalidArgument(f"{record.timestamp_ms} is not in 0 to {TIMESTAMP_MAX_MS}", field="timestamp_ms")
+        if record[4:] != (0, 0, 0, 0):
+            data = plain_records([to_record(record, clock)]).payload
+        elif record.headers:
+            headers = encode_headers(record.headers) or _encode_unusual(record.headers)
+            data = encode_with_headers(record.key, record.value, headers, stamp)
+        else:
+            data = encode_record(record.key, record.value, stamp)
+    except (AttributeError, TypeError, ValueError):
+        check_types(record)
+        raise
+    return EncodedRecords(data, len(data) + RECORD_BYTES, 1, stamp, stamp, record.priority)
+
+
+def _encode_unusual(headers: Headers) -> bytes:
+    """What ``encode_headers`` leaves to protobuf and the broker's checks. Raises InvalidArgument."""
+    message = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
+    check_records([message])
+    return message.SerializeToString()
+
+
+def encode_batch(records: Sequence[NewRecord]) -> EncodedRecords | None:
+    """The records of a batch, if each has a value, all or none a key, and besides only headers; else None. Field by
+    field: Python's own functions go over all records at once, several times as fast as a loop."""
+    if set(map(type, records)) != {NewRecord}:
+        return None
+    values, keys, headers, timestamps_ms, *numbers = zip(*records, strict=True)
+    count, are_keys = len(values), set(map(type, keys))
+    is_plain = not any(timestamps_ms) and all(column.count(0) == count for column in numbers)
+    if not is_plain or set(map(type, values)) != {bytes} or are_keys not in ({bytes}, {type(None)}):
+        return None
+    if any(headers):
+        encoded = list(map(encode_headers, headers))
+        if None in encoded:
+            return None
+        data = b"".join(map(encode_with_headers, keys, values, cast("list[bytes]", encoded)))
+    else:
+        data = encode_records(keys, values)
+    return EncodedRecords(data, len(data) + count * RECORD_BYTES, count)
+
+
+def check_types(record: NewRecord) -> None:
+    """Find out why a record could not be encoded: raises InvalidArgument, naming the first part of a wrong type. Called
+    only after a failure, because checking every record first would cost as much as encoding it."""
+    check_are_records([record])
+    for name, data in (("value", record.value), ("key", record.key)):
+        if not isinstance(data, bytes | bytearray | memoryview | None):
+            raise InvalidArgument(f"bytes are expected, not {_kind(data)}", field=name)
+    try:
+        are_pairs = all(isinstance(name, str) and isinstance(content, bytes) for name, content in record.headers)
+    except (TypeError, ValueError):
+        are_pairs = False
+    if not are_pairs:
+        raise InvalidArgument("pairs of a name (str) and a value (bytes) are expected", field="headers")
+    for name in ("timestamp_ms", "deliver_at_ms", "expires_at_ms", "priority", "deliver_after_ms"):
+        number = getattr(record, name)
+        if not isinstance(number, int | None):
+            raise InvalidArgument(f"a whole number is expected, not {_kind(number)}", field=name)
+
+
+def check_are_records(records: Sequence[object]) -> None:
+    """Raises InvalidArgument for a sequence of other objects, such as bytes. Checks only the first of them."""
+    if records and not isinstance(records[0], NewRecord):
+        raise InvalidArgument(f"raftmq.NewRecord is expected, not {_kind(records[0])}", field="records")
+
+
+def check_acks(acks: Acks) -> None:
+    """Raises InvalidArgument for values that clients of other brokers accept, such as "all" or 1."""
+    if not isinstance(acks, Acks):
+        raise InvalidArgument(f"acks is one of raftmq.Acks: ALL, QUORUM, LEADER or NONE, not {acks!r}", field="acks")
+
+
+def _kind(value: object) -> str:
+    return type(value).__name__
+
+
+def due(deliver_at_ms: int, deliver_after_ms: int, clock: ClusterClock) -> int:
+    """When a record that is sent now may be delivered; 0: at once. The time is computed here, once, because a batch
+    that is sent again must not change. Raises InvalidArgument."""
+    if deliver_after_ms == 0:
+        return deliver_at_ms
+    if not isinstance(deliver_after_ms, int):
+        raise InvalidArgument(f"a whole number is expected, not {_kind(deliver_after_ms)}", field="deliver_after_ms")
+    if deliver_at_ms:
+        raise InvalidArgument("not together with deliver_at_ms", field="deliver_after_ms")
+    if not 0 < deliver_after_ms <= DELAY_MAX_MS:
+        raise InvalidArgument(f"{deliver_after_ms} is not in 0 to {DELAY_MAX_MS}", field="deliver_after_ms")
+    return clock.time_ms() + deliver_after_ms
+
+
+def schedule(message: types_pb2.Record, deliver_at_ms: int, expires_at_ms: int, priority: int) -> None:
+    """Set the fields that only queues use. Raises InvalidArgument."""
+    check_schedule(deliver_at_ms, expires_at_ms)
+    for name, value, most in (
+        ("deliver_at_ms", deliver_at_ms, TIMESTAMP_MAX_MS),
+        ("expires_at_ms", expires_at_ms, TIMESTAMP_MAX_MS),
+        ("priority", priority, PRIORITY_MAX),
+    ):
+        if not 0 <= value <= most:
+            raise InvalidArgument(f"{value} is not in 0 to {most}", field=name)
+        setattr(message, name, value)

@@ -1,0 +1,522 @@
+"""One partition's batches on their way to its leader: in order, several at a time, and never twice.
+
+        append            take                 acknowledged
+    open ─────> sealed ─────────> window ───────────────────> finished
+                  ^                  │
+                  └──── go back ─────┘   an attempt failed: every batch not acknowledged returns to the queue
+
+The sender is in one of two phases, as a Raft leader is with a follower:
+
+* **probe**: the first batch travels alone and is tried until it is accepted, or until its delivery time is over. Only
+  here the sender acts on errors: no other batch is under way, so that an error has a single meaning.
+* **stream**: up to ``max_in_flight`` batches travel at once, numbered in order. The first failure of any of them ends
+  the phase: the sender waits for the batches still under way, then goes back to the first batch not acknowledged
+  (go-back-N) and probes. A server refuses gaps, so that nothing behind a lost batch can have been applied.
+
+Linger: a batch that is not full waits only while others are under way (as in RFC 896). A producer that was idle
+sends at once; a busy one fills batches for up to ``linger_ms``.
+
+When the first batch fails for good, the batches behind it must not leave a gap in the sequence:
+
+* If surely nothing of it or behind it was applied, the same sequence numbers are used again.
+* Otherwise the batches of unknown outcome fail too, with that outcome, and the others are sent under a higher epoch,
+  which fences batches that may still be under way. A batch of unknown outcome never gets another sequence number: it
+  could be stored twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from typing import Protocol
+
+from raftmq.client._net import convert
+from raftmq.client._net.connection import Load
+from raftmq.client._net.event_loop import SingleFlight
+from raftmq.client._net.router import Router
+from raftmq.client._produce.accumulator import BufferBudget, Identity, ProducerBatch, ProducerSettings
+from raftmq.client.retry import leader_epoch, may_retry_read, too_late, with_outcome
+from raftmq.client.types import BatchReceipt, RecordReceipt
+from raftmq.errors import (
+    DeadlineExceeded,
+    FencedProducer,
+    InternalError,
+    MessageTooLarge,
+    Outcome,
+    OutOfOrderSequence,
+    OverflowDropped,
+    RaftmqError,
+    Unavailable,
+    UnknownPartition,
+    UnknownProducer,
+    UnknownTopic,
+)
+from raftmq.v1 import broker_pb2, types_pb2
+
+
+class Identities(Protocol):
+    """Who tells the senders of a producer under which identity they number their batches."""
+
+    async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
+        """An identity other than `stale`, under which this sender has numbered batches."""
+
+    def transaction(self) -> types_pb2.Transaction | None:
+        """What a batch belongs to that leaves now."""
+
+    async def close(self) -> None: ...
+
+
+class ProducerIdManager:
+    """Requests the producer's identity when it is first needed, and a higher epoch when a partition must start over.
+
+    One producer id serves all partitions of a producer. Epochs fence each partition separately, so that a partition may
+    move to a higher epoch while the others keep theirs.
+    """
+
+    def __init__(self, router: Router, settings: ProducerSettings) -> None:
+        self._router = router
+        self._settings = settings
+        self._newest: Identity | None = None
+        self._next = SingleFlight("raftmq-producer-id", self._ask)
+        self._failure: RaftmqError | None = None
+        """Error of the last attempt to get an identity; None: it succeeded."""
+
+    async def after(self, stale: Identity | None, *, timeout_ms: int) -> Identity:
+        """An identity other than `stale`: the newest, or one with a new epoch where `stale` is the newest.
+
+        All partitions wait for the same request, each for its own `timeout_ms`; after that the error of the last
+        attempt is raised. An attempt whose answer was lost wastes a number, and does no other harm.
+        """
+        if self._newest is not None and self._newest != stale:
+            return self._newest
+        try:
+            return await self._next.result(timeout_ms)
+        except TimeoutError:
+            silence = DeadlineExceeded("no node has given out a producer id", outcome=Outcome.NOT_APPLIED)
+            raise self._failure or silence from None
+
+    def transaction(self) -> None:
+        return None
+
+    async def close(self) -> None:
+        await self._next.close()
+
+    async def _ask(self) -> Identity:
+        # No record waits longer than this. Partitions that began to wait later request an identity again.
+        timeout_ms = self._settings.delivery_timeout_ms
+        self._newest = await self._router.policy.call(self._attempt, may_retry_read, timeout_ms=timeout_ms)
+        return self._newest
+
+    async def _attempt(self) -> Identity:
+        request = broker_pb2.InitProducerRequest()
+        if self._newest is not None:
+            request.producer_id, request.producer_epoch = self._newest
+        attempt_ms = self._settings.request_timeout_ms
+        try:
+            answer = await self._router.to_any(
+                lambda node: node.broker.InitProducer, request, timeout_ms=attempt_ms, judge=lambda _: False
+            )
+        except RaftmqError as error:
+            self._failure = error
+            raise
+        self._failure = None
+        return Identity(answer.producer_id, answer.producer_epoch)
+
+
+LOAD_BYTES = 8 * 1024
+"""Smaller batches get no additional time for a slow connection."""
+SLOW_S = 2.0
+"""An acknowledgement that takes longer is slow."""
+
+
+class PartitionSender:
+    """The open batch, the queue and the window of a partition. Call `start` before use."""
+
+    def __init__(
+        self,
+        topic: str,
+        partition: int,
+        router: Router,
+        settings: ProducerSettings,
+        identities: Identities,
+        *,
+        on_sealed: Callable[[int], None],
+        on_finished: Callable[[ProducerBatch], None],
+    ) -> None:
+        self._topic = topic
+        self._partition = partition
+        self._router = router
+        self._settings = settings
+        self.max_batch_bytes = settings.max_batch_bytes
+        """Size at which a batch is full; may change at any time."""
+        self._identities = identities
+        self._on_sealed = on_sealed
+        self._on_finished = on_finished
+
+        self._open: ProducerBatch | None = None
+        self._sealed: deque[ProducerBatch] = deque()
+        self._window: list[ProducerBatch] = []
+        # Invariant: in _window, followed by _sealed, numbered batches come before all others, in order.
+        self._flights: set[asyncio.Task[None]] = set()
+        self._in_flight = settings.max_in_flight
+        """How many batches may be under way now: fewer than ``max_in_flight`` while acknowledgements are slow."""
+        self._refused = False
+        self._fatal: RaftmqError | None = None
+        self._wake = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+
+        self._identity: Identity | None = None if settings.idempotent else Identity(0, 0)
+        self._outgrown: Identity | None = None
+        self._next_sequence = 0
+        self._acked_epoch = 0
+        self._topic_id: int | None = None
+        # Invariant: the three fields above belong to the present identity.
+
+    # -- filling
+
+    def new_batch(self, whole: asyncio.Future[BatchReceipt] | None = None) -> ProducerBatch:
+        return ProducerBatch(self._settings, self._on_finished, whole)
+
+    def append(self, data: bytes, size: int, timestamp_ms: int = 0, priority: int = 0) -> asyncio.Future[RecordReceipt]:
+        """Add a record to the open batch. `data`, `size`: as in `EncodedRecords`. Raises what ended this sender."""
+        batch = self._open
+        if batch is None or batch.size + size > self.max_batch_bytes:
+            self.raise_if_dead()
+            self.seal()
+            batch = self._open = self.new_batch()
+            self._wake.set()
+        future = batch.add_promised(data, size, timestamp_ms, priority)
+        if batch.count >= self._settings.max_batch_records:
+            self.seal()
+        return future
+
+    def append_plain(
+        self, value: bytes, key: bytes | None, size: int, budget: BufferBudget
+    ) -> asyncio.Future[RecordReceipt] | None:
+        """Add a record that has a value, perhaps a key, and nothing else, and take its `size` from `budget`. None: no
+        batch is open that has room for more than this record, or there is none in the budget."""
+        batch = self._open
+        if (
+            batch is None
+            or batch.size + size > self.max_batch_bytes
+            or batch.count + 1 >= self._settings.max_batch_records
+            or not budget.try_take(size)
+        ):
+            return None
+        return batch.add_plain(value, key, size)
+
+    def append_batch(self, batch: ProducerBatch) -> None:
+        """Queue a sealed batch behind all records appended before."""
+        self.seal()
+        self._queue(batch)
+
+    def seal(self) -> None:
+        """Close the open batch, if there is one: it lingers no longer."""
+        batch, self._open = self._open, None
+        if batch is not None:
+            batch.seal()
+            self._queue(batch)
+
+    def _queue(self, batch: ProducerBatch) -> None:
+        self._sealed.append(batch)
+        self._wake.set()
+        self._on_sealed(self._partition)
+
+    def raise_if_dead(self) -> None:
+        if self._fatal is not None:
+            raise self._fatal
+
+    def unfinished(self) -> list[ProducerBatch]:
+        """All batches that are neither acknowledged nor failed yet."""
+        return [*self._window, *self._sealed, *([self._open] if self._open is not None else [])]
+
+    # -- life
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._run(), name=f"raftmq-producer-{self._topic}-{self._partition}")
+        self._task.add_done_callback(self._ended)
+
+    async def stop(self) -> None:
+        """Stop sending. Batches that are not acknowledged fail with their known outcome."""
+        if tasks := self._cancel():
+            await asyncio.wait(tasks)
+        self._die(Unavailable("the producer is closed", outcome=Outcome.NOT_APPLIED))
+
+    def fail(self, error: RaftmqError) -> None:
+        """Fail all batches, and every later `append`, with `error`. `stop` is still to be called."""
+        self._cancel()
+        self._die(error)
+
+    def _cancel(self) -> list[asyncio.Task[None]]:
+        tasks = [task for task in (self._task, *self._flights) if task is not None]
+        for task in tasks:
+            task.cancel()
+        return tasks
+
+    def start_over(self) -> None:
+        """Number the next batch from 0, under another identity. Only while no batch is unfinished."""
+        assert not self.unfinished()
+        self._outgrown, self._identity = self._identity, None
+        self._refused = True  # the first batch travels alone
+
+    async def _run(self) -> None:
+        while True:
+            if self._open is None and not self._sealed:
+                await self._wait(None)
+            elif await self._probe():
+                await self._stream()
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        """If a bug has ended this sender, fail its batches, so that no caller waits forever."""
+        if task.cancelled() or (error := task.exception()) is None:
+            return
+        for batch in self.unfinished():
+            batch.note(Outcome.UNKNOWN if batch.attempts else Outcome.NOT_APPLIED)
+        self._die(InternalError(f"the producer failed: {error!r}"))
+        task.get_loop().call_exception_handler({"message": "raftmq producer failed", "exception": error})
+
+    # -- probe
+
+    async def _probe(self) -> bool:
+        """Try the first batch, alone, until it is accepted (True) or has failed for good (False)."""
+        assert not self._window
+        if not self._sealed:
+            self.seal()
+        # The batch stays in the queue: if the sender is stopped meanwhile, the batch fails with the others.
+        batch = self._sealed[0]
+        if isinstance(batch.last_error, OverflowDropped):
+            # The topic's overflow policy dropped the batch while it was in the window. Another try would evade it.
+            self._give_up(batch, batch.last_error)
+            return False
+
+        async def attempt() -> None:
+            await self._number_first(batch)
+            await self._send(batch)
+
+        def judge(error: RaftmqError) -> bool:
+            return self._may_retry(batch, error)
+
+        try:
+            await self._router.policy.call(attempt, judge, timeout_ms=self._left_ms(batch))
+        except RaftmqError as error:
+            if isinstance(error, MessageTooLarge):
+                await self._router.refresh_quietly(self._left_ms(batch))  # the topic's limit was probably lowered
+            if not (isinstance(error, MessageTooLarge) and self._divide(batch)):
+                if isinstance(error, DeadlineExceeded) and batch.last_rejection is not None:
+                    error = too_late(batch.last_rejection, self._settings.delivery_timeout_ms)
+                elif self._may_retry(batch, error) and not isinstance(error, UnknownProducer):  # the time is over
+                    error = too_late(batch.last_error or error, self._settings.delivery_timeout_ms)
+                self._give_up(batch, error)
+            return False
+        self._sealed.popleft()
+        return True
+
+    async def _number_first(self, batch: ProducerBatch) -> None:
+        if self._identity is None:
+            self._identity = await self._identities.after(self._outgrown, timeout_ms=self._left_ms(batch))
+            self._next_sequence = self._acked_epoch = 0
+            self._topic_id = self._router.metadata.image.topic_id(self._topic)
+        self._number(batch)
+
+    def _may_retry(self, batch: ProducerBatch, error: RaftmqError) -> bool:
+        """Whether another attempt may help, if there is time for it."""
+        if batch.outcome is not Outcome.NOT_APPLIED and not self._settings.idempotent:
+            return False
+        if isinstance(error, (OutOfOrderSequence, UnknownProducer)):
+            # A deposed leader that does not know of its successor lacks the batches that the successor acknowledged.
+            return leader_epoch(error) < self._acked_epoch and not self._is_of_another_topic(error)
+        if isinstance(error, (UnknownTopic, UnknownPartition)):
+            # The node that answered may have stale metadata, unless the refreshed metadata says the same.
+            return self._router.metadata.image.has_partition(self._topic, self._partition)
+        return error.retriable
+
+    def _is_of_another_topic(self, error: RaftmqError) -> bool:
+        """Whether the error comes from another topic, which got this topic's name after this topic was deleted."""
+        present = self._router.metadata.image.topic_id(self._topic)
+        is_another = None not in (present, self._topic_id) and present != self._topic_id
+        return is_another and isinstance(error, UnknownProducer)
+
+    def _give_up(self, batch: ProducerBatch, error: RaftmqError) -> None:
+        """The first batch failed for good: decide what happens to this batch and those behind it."""
+        if isinstance(error, (OutOfOrderSequence, FencedProducer)) or self._settings.in_transaction:
+            # Acknowledged records are missing, or another producer has taken over: nothing can follow. A transaction
+            # without one of its records must not be committed.
+            self._die(error)
+            return
+        if self._is_of_another_topic(error):
+            for b in self._sealed:
+                b.outcome = Outcome.NOT_APPLIED  # or deleted with the former topic
+        starts_over = isinstance(error, UnknownProducer) and bool(batch.sequence)
+        if not starts_over or batch.outcome is not Outcome.NOT_APPLIED:
+            self._sealed.popleft()
+            batch.fail(with_outcome(error, batch.outcome))
+        if not self._settings.idempotent:
+            return
+        doubtful = [b for b in self._sealed if b.outcome is not Outcome.NOT_APPLIED]
+        if self._identity is not None and (starts_over or doubtful or batch.outcome is not Outcome.NOT_APPLIED):
+            self._outgrown, self._identity = self._identity, None
+        elif batch.sequence is not None:
+            self._next_sequence = batch.sequence
+        self._sealed = deque(b for b in self._sealed if b.outcome is Outcome.NOT_APPLIED)
+        for b in self._sealed:
+            b.unnumber()
+        for b in doubtful:
+            b.fail(Unavailable("a batch before this one failed while it was under way", outcome=b.outcome))
+
+    def _divide(self, batch: ProducerBatch) -> bool:
+        """Split the first batch, which is too large. False: what may have been applied keeps its number."""
+        if not batch.is_divisible or any(b.outcome is not Outcome.NOT_APPLIED for b in self._sealed):
+            return False
+        self._next_sequence = batch.sequence or 0
+        self._sealed.popleft()
+        for b in self._sealed:
+            b.unnumber()
+        self._sealed.extendleft(reversed(batch.halves()))
+        return True
+
+    # -- stream
+
+    async def _stream(self) -> None:
+        """Keep the window full until an attempt fails; then go back to the first batch not acknowledged."""
+        self._refused = False
+        while not self._refused:
+            batch = self._take()
+            if batch is not None:
+                self._launch(batch)
+            else:
+                await self._wait(self._linger_left())
+        while self._flights:
+            await self._wait(None)
+        self._take_back()
+
+    def _take_back(self) -> None:
+        """Queue the batches of the window again, except those that must not be sent twice."""
+        window, self._window = self._window, []
+        for batch in reversed(window):
+            if batch.outcome is Outcome.NOT_APPLIED or self._settings.idempotent:
+                self._sealed.appendleft(batch)
+            else:
+                assert batch.last_error is not None
+                batch.fail(with_outcome(batch.last_error, batch.outcome))
+
+    def _take(self) -> ProducerBatch | None:
+        """The next batch that may leave now."""
+        if len(self._window) >= self._in_flight:
+            return None
+        if not self._sealed and self._open is not None and (not self._window or self._linger_left() == 0):
+            self.seal()
+        return self._sealed.popleft() if self._sealed else None
+
+    def _linger_left(self) -> float | None:
+        """Seconds that the open batch may still wait for records; None: there is none, or the window is full."""
+        if self._open is None or len(self._window) >= self._in_flight:
+            return None
+        return max(self._open.created + self._settings.linger_ms / 1000 - self._now(), 0.0)
+
+    def _launch(self, batch: ProducerBatch) -> None:
+        self._number(batch)
+        self._window.append(batch)
+        # Tasks start in the order of their creation, and so do the calls: batches leave in order.
+        task = asyncio.create_task(self._fly(batch))
+        self._flights.add(task)
+        task.add_done_callback(self._landed)
+
+    async def _fly(self, batch: ProducerBatch) -> None:
+        try:
+            await self._send(batch)
+        except RaftmqError:
+            # `_probe` acts on the error, when no other batch is under way.
+            self._refused = True
+        else:
+            if batch in self._window:
+                self._window.remove(batch)
+
+    def _landed(self, task: asyncio.Task[None]) -> None:
+        self._flights.discard(task)
+        self._wake.set()
+        self._ended(task)
+
+    # -- both
+
+    def _number(self, batch: ProducerBatch) -> None:
+        if self._settings.idempotent and batch.sequence is None:
+            assert self._identity is not None
+            batch.number(self._identity, self._next_sequence)
+            self._next_sequence += batch.count
+
+    async def _send(self, batch: ProducerBatch) -> None:
+        """Send a batch once. Raises RaftmqError, after noting in the batch whether it may have been applied."""
+        assert batch.message is not None
+        timeout_ms = min(self._left_ms(batch), self._settings.request_timeout_ms)
+        if timeout_ms <= 0:
+            raise DeadlineExceeded("the delivery time was over before it could be sent", outcome=Outcome.NOT_APPLIED)
+        request = broker_pb2.ProduceRequest(
+            topic=self._topic,
+            partition=self._partition,
+            batch=batch.message,
+            acks=self._settings.acks.value,
+            expected_offset=batch.expected_offset,
+            transaction=self._identities.transaction(),
+        )
+        request.timeout.FromMilliseconds(timeout_ms)
+        batch.attempts += 1
+        try:
+            left_ms, began = self._left_ms(batch), self._now()
+            answer = await self._router.produce(
+                request,
+                timeout_ms=timeout_ms,
+                left_ms=left_ms,
+                stream=self._settings.stream,
+                load=Load(sent=batch.size, limit_ms=left_ms) if batch.size >= LOAD_BYTES else None,
+            )
+        except RaftmqError as error:
+            batch.note(error.outcome)
+            batch.last_error = error
+            if not isinstance(error, DeadlineExceeded) or timeout_ms == self._settings.request_timeout_ms:
+                batch.last_rejection = error if error.retry_after_ms and error.outcome is Outcome.NOT_APPLIED else None
+            raise
+        except asyncio.CancelledError:
+            batch.note(Outcome.UNKNOWN)
+            raise
+        self._keep_short(self._now() - began)
+        self._acked_epoch = max(self._acked_epoch, answer.receipt.leader_epoch)
+        self._topic_id = self._topic_id or self._router.metadata.image.topic_id(self._topic)
+        if not batch.finished.done():  # The batch has failed already if the sender was stopped meanwhile.
+            latency_us = int((self._now() - batch.created) * 1_000_000)
+            batch.succeed(convert.receipt(answer.receipt, latency_us=latency_us, attempts=batch.attempts))
+
+    def _keep_short(self, seconds: float) -> None:
+        """Adapt the number of batches under way to an attempt that took `seconds`. More batches than the connection
+        carries in `SLOW_S` would only wait on the wire, and have to be sent again if the connection broke."""
+        if not self._window:  # the batch travelled alone
+            fits = int(SLOW_S / max(seconds, 0.001))
+        else:
+            fits = int(self._in_flight * SLOW_S / seconds) if seconds > SLOW_S else self._in_flight + 1
+        self._in_flight = min(max(fits, 1), self._settings.max_in_flight)
+
+    def _die(self, error: RaftmqError) -> None:
+        """Fail all batches, and every later `append`, with `error`."""
+        if self._fatal is not None:
+            return
+        self._fatal = error
+        batches = self.unfinished()
+        self._window, self._sealed, self._open = [], deque(), None
+        for batch in batches:
+            batch.fail(with_outcome(error, batch.outcome))
+
+    async def _wait(self, seconds: float | None) -> None:
+        """Wait until `_wake` is set, or `seconds` are over."""
+        timer = None if seconds is None else asyncio.get_running_loop().call_later(seconds, self._wake.set)
+        try:
+            await self._wake.wait()
+        finally:
+            if timer is not None:
+                timer.cancel()
+        self._wake.clear()
+
+    def _left_ms(self, batch: ProducerBatch) -> int:
+        return int((batch.deadline - self._now()) * 1000)
+
+    def _now(self) -> float:
+        return asyncio.get_running_loop().time()

@@ -1,0 +1,304 @@
+"""The user of a transactional id: its identity, the producers that it sends by, and the calls to its coordinator.
+
+A client uses an id for one transaction after the other. Each End tells the identity of the next one, so that Begin is
+called only once. Where an end is in doubt, it is asked for again before the next transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+from raftmq.client._consume.membership import CoordinatorCalls
+from raftmq.client._net.router import Router, Select
+from raftmq.client._produce.accumulator import Identity, ProducerBatch, ProducerSettings
+from raftmq.client.producer import Producer
+from raftmq.client.retry import with_outcome
+from raftmq.client.tracing import traced
+from raftmq.client.types import Acks, Compression
+from raftmq.errors import (
+    FencedProducer,
+    Outcome,
+    PreconditionFailed,
+    RaftmqError,
+    TransactionAborted,
+    Unavailable,
+    UnknownTransaction,
+)
+from raftmq.v1 import transactions_pb2, types_pb2
+
+Answer = TypeVar("Answer", transactions_pb2.BeginTransactionResponse, transactions_pb2.EndTransactionResponse)
+
+TIMEOUT_MS_MIN, TIMEOUT_MS_MAX = 1_000, 15 * 60_000
+BUFFER_BYTES = 64 * 1024 * 1024
+"""How many bytes of records for a topic may wait for their acknowledgement."""
+ATTEMPT_MS = 5_000
+"""Time for one attempt of a call to the coordinator."""
+WITHIN_MS_MIN = 30_000
+"""Calls are repeated at least for so long: an election is over by then."""
+ABORT_MS = 5_000
+"""How long the end of a block that has failed tries to abort. Afterwards the time limit does."""
+IDLE_S = 24 * 3_600
+"""Nodes forget ids that are not used for a week: before that, an id that was idle for so long is asked about."""
+RETRY_MS = 2
+"""The first wait before a call is repeated: mostly the end of the transaction before is on its way to a partition."""
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionSettings:
+    """See `Client.transaction`."""
+
+    timeout_ms: int
+    compression: Compression
+
+    @property
+    def within_ms(self) -> int:
+        """How long calls are repeated."""
+        return max(self.timeout_ms, WITHIN_MS_MIN)
+
+    def of_producers(self) -> ProducerSettings:
+        return ProducerSettings(
+            acks=Acks.ALL,
+            linger_ms=5,
+            max_batch_bytes=256 * 1024,
+            max_batch_records=10_000,
+            max_in_flight=8,
+            delivery_timeout_ms=self.timeout_ms,
+            request_timeout_ms=ATTEMPT_MS,
+            idempotent=True,
+            compression=self.compression,
+            in_transaction=True,
+        )
+
+
+class TransactionProducer(Producer):
+    """Sends the records for a topic, of one transaction of `user` after the other."""
+
+    def __init__(self, topic: str, router: Router, settings: ProducerSettings, user: TransactionUser) -> None:
+        super().__init__(topic, router, settings, buffer_bytes=BUFFER_BYTES, identities=user)
+        self._user = user
+
+    def seal(self) -> None:
+        """Send everything at once, and take no more records: those of a task that still runs come too late."""
+        self._open = False
+        self._budget.close()
+        for _, sender in sorted(self._senders.items()):
+            sender.seal()
+
+    def start_over(self) -> None:
+        """Take the records of the next transaction."""
+        for sender in self._senders.values():
+            sender.start_over()
+        self._open = True
+
+    def fail(self, error: RaftmqError) -> None:
+        """Fail all records with `error`, and stop sending for good; `stopped` is still to be awaited."""
+        self._open = False
+        self._budget.close()
+        for _, sender in sorted(self._senders.items()):
+            sender.fail(error)
+
+    async def stopped(self) -> None:
+        for _, sender in sorted(self._senders.items()):
+            await sender.stop()
+
+    def _finished(self, batch: ProducerBatch) -> None:
+        super()._finished(batch)
+        if batch.error is not None:
+            batch.excuse()
+            self._user.fail(batch.error)
+
+    def _check_open(self) -> None:
+        if not self._open:
+            self._user.raise_failure()
+            raise RuntimeError("the transaction has ended, and takes no more records")
+        super()._check_open()
+
+
+class TransactionUser:
+    """Uses the id `name`, for one transaction at a time."""
+
+    def __init__(self, name: str, router: Router) -> None:
+        self.name = name
+        self.is_busy = False
+        """A transaction is open."""
+        self.producers: dict[str, TransactionProducer] = {}
+        """By topic."""
+        self.failure: RaftmqError | None = None
+        """Why the open transaction cannot be committed."""
+        policy = replace(router.policy, initial_ms=min(RETRY_MS, router.policy.initial_ms))
+        self._router = Router(router.metadata, policy)
+        self._calls = CoordinatorCalls(self._router, name)
+        self._groups: dict[str, CoordinatorCalls] = {}
+        self._settings: TransactionSettings | None = None
+        self._transaction: types_pb2.Transaction | None = None
+        """The open transaction, or the next one. None: Begin is still to be called."""
+        self._is_used = False
+        """Something may belong to the open transaction."""
+        self._is_doubtful = False
+        """The end of the last transaction is not known."""
+        self._used_at = 0.0
+        """When the coordinator has last told an identity, by the event loop's clock."""
+        self._loss: FencedProducer | None = None
+        """Another process has taken the id over."""
+
+    # -- for who sends -----------------------------------------------------------------------------------------------
+
+    async def after(self, _stale: Identity | None, *, timeout_ms: int) -> Identity:
+        """See `sender.Identities`. A sender needs another identity only for another transaction."""
+        assert self._transaction is not None
+        return Identity(self._transaction.producer_id, self._transaction.producer_epoch)
+
+    def transaction(self) -> types_pb2.Transaction:
+        """What is about to be sent belongs to it."""
+        assert self._transaction is not None
+        self._is_used = True
+        return self._transaction
+
+    async def producer(self, topic: str) -> TransactionProducer:
+        """The producer for `topic`. Raises UnknownTopic."""
+        producer = self.producers.get(topic)
+        if producer is None:
+            assert self._settings is not None
+            opened = traced(TransactionProducer)(topic, self._router, self._settings.of_producers(), self)
+            await opened.__aenter__()
+            self.raise_failure()
+            producer = self.producers.setdefault(topic, opened)
+        return producer
+
+    def group(self, name: str) -> CoordinatorCalls:
+        """For calls to the coordinator of a consumer group."""
+        return self._groups.setdefault(name, CoordinatorCalls(self._router, name))
+
+    def fail(self, error: RaftmqError) -> None:
+        """The transaction must not be committed: a record could not be stored, say. Nothing more is sent."""
+        if self.failure is None:
+            self.failure = error
+            for producer in self.producers.values():
+                producer.fail(error)
+
+    def raise_failure(self) -> None:
+        """If the transaction has failed, raise why. Nothing of it will ever count."""
+        if self.failure is not None:
+            raise with_outcome(self.failure, Outcome.NOT_APPLIED)
+
+    def raise_loss(self) -> None:
+        """Raises FencedProducer where another process has taken the id over."""
+        if self._loss is not None:
+            raise self._loss.copy()
+
+    # -- a transaction -----------------------------------------------------------------------------------------------
+
+    async def begin(self, settings: TransactionSettings) -> None:
+        """Begin a transaction. Raises FencedProducer, and the last error of a call to the coordinator."""
+        self.raise_loss()
+        if self.is_busy:
+            text = f"a transaction {self.name} is open in this client: one that runs beside it needs an id of its own"
+            raise PreconditionFailed(text, field="id")
+        self.is_busy = True
+        try:
+            if self._is_doubtful or (self._transaction and asyncio.get_running_loop().time() > self._used_at + IDLE_S):
+                await self._learn_end(settings.within_ms)
+            if self._settings != settings:
+                await self._drop_producers()
+            if self._transaction is None or self._settings is None or self._settings.timeout_ms != settings.timeout_ms:
+                await self._take_over(settings)
+        except BaseException:
+            self.is_busy = False
+            raise
+        self._settings, self._is_used, self.failure = settings, False, None
+        for producer in self.producers.values():
+            producer.start_over()
+
+    def seal(self) -> None:
+        """Everything leaves at once, and no more records come."""
+        for producer in self.producers.values():
+            producer.seal()
+
+    async def delivered(self) -> None:
+        """Return when all records are stored. Raises why one of them is not."""
+        for producer in [*self.producers.values()]:
+            await producer.flush()
+        self.raise_failure()
+
+    async def commit(self) -> None:
+        """Commit. The error has the outcome NOT_APPLIED where nothing counts, and UNKNOWN where no node has told."""
+        if not self._is_used:
+            return
+        assert self._settings is not None
+        self._is_doubtful = True
+        try:
+            await self._end(self._settings.within_ms, commit=True)
+        except TransactionAborted as error:
+            raise with_outcome(error, Outcome.NOT_APPLIED) from None  # whatever became of earlier attempts
+        except RaftmqError as error:
+            if error.outcome is Outcome.NOT_APPLIED:
+                raise
+            text = f"nobody has told whether transaction {self.name} is committed: {error.message}"
+            raise type(error)(text, outcome=error.outcome, field=error.field, metadata=error.metadata) from None
+
+    async def abort(self) -> None:
+        """Abort. If no node answers, the next transaction does it, or the time limit."""
+        self.fail(Unavailable("the transaction is aborted", outcome=Outcome.NOT_APPLIED))
+        self._is_doubtful = self._is_doubtful or self._is_used
+        await self._drop_producers()
+        if self._is_doubtful:
+            with contextlib.suppress(RaftmqError):
+                await self._learn_end(ABORT_MS)
+
+    async def close(self) -> None:
+        """Stop sending. An open transaction fails."""
+        self.fail(Unavailable("the client is closed", outcome=Outcome.NOT_APPLIED))
+        await self._drop_producers()
+
+    async def _drop_producers(self) -> None:
+        producers, self.producers = self.producers, {}
+        for producer in producers.values():
+            producer.fail(Unavailable("the transaction has ended", outcome=Outcome.NOT_APPLIED))
+        for producer in producers.values():
+            await producer.stopped()
+
+    # -- calls to the coordinator ------------------------------------------------------------------------------------
+
+    async def _take_over(self, settings: TransactionSettings) -> None:
+        """Get an identity, and abort what a former user of the id has left open."""
+        request = transactions_pb2.BeginTransactionRequest(id=self.name)
+        request.timeout.FromMilliseconds(settings.timeout_ms)
+        if self._transaction is not None:
+            request.producer_id = self._transaction.producer_id
+            request.producer_epoch = self._transaction.producer_epoch
+        self._become(await self._call(lambda node: node.transactions.BeginTransaction, request, settings.within_ms))
+
+    async def _learn_end(self, within_ms: int) -> None:
+        """Abort the last transaction, unless it was committed all the same. Either way its end is known then."""
+        try:
+            await self._end(within_ms, commit=False)
+        except PreconditionFailed as error:
+            if type(error) is not PreconditionFailed:
+                raise
+            await self._end(within_ms, commit=True)  # the same end once more only tells how to go on
+        except UnknownTransaction:
+            self._transaction, self._is_doubtful = None, False
+
+    async def _end(self, within_ms: int, *, commit: bool) -> None:
+        request = transactions_pb2.EndTransactionRequest(transaction=self._transaction, commit=commit)
+        self._become(await self._call(lambda node: node.transactions.EndTransaction, request, within_ms))
+        self._is_doubtful = False
+
+    async def _call(self, select: Select[Any, Answer], request: Any, within_ms: int) -> Answer:
+        """All calls to the coordinator may be repeated."""
+        try:
+            return await self._calls.call(select, request, timeout_ms=within_ms, attempt_ms=ATTEMPT_MS)
+        except FencedProducer as error:
+            text = f"another process, or client, uses the transactional id {self.name} now, and this one can do no more"
+            self._loss = FencedProducer(text, field="id")
+            raise with_outcome(self._loss, error.outcome) from None
+
+    def _become(self, answer: Answer) -> None:
+        """The identity in the next transaction."""
+        self._used_at = asyncio.get_running_loop().time()
+        self._transaction = types_pb2.Transaction(
+            id=self.name, producer_id=answer.producer_id, producer_epoch=answer.producer_epoch
+        )

@@ -1,0 +1,1 @@
+"""Private: leases, acknowledgements and message handlers for queue workers."""

@@ -1,0 +1,176 @@
+"""``QueueWorker.run``: a function gets the messages of a worker, several at a time.
+
+    worker ──take──> a task for each message: handle ──> acknowledge
+                                                └──> the next message
+
+Nothing waits until a message is acknowledged, which takes as long as a log entry: a function that is quick would spend
+its time waiting. The tasks are started from one place, and not by so many loops that each wait for a message: that
+would cost more than many a program's work.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, cast
+
+from raftmq.client._net.event_loop import is_cancelled
+from raftmq.client._net.functions import OnThreads, is_async
+from raftmq.client._queue.settling import SettleResult
+from raftmq.client.queue_message import QueueMessage
+
+if TYPE_CHECKING:
+    from raftmq.client.queue import MessageSource
+
+_log = logging.getLogger("raftmq.queue")
+
+Handle = Callable[[QueueMessage], object]
+"""An ``async def``, or a plain function, which runs on a thread."""
+AsyncHandle = Callable[[QueueMessage], Awaitable[object]]
+
+
+class _Acknowledgement:
+    """See ``settling.SettleAnswer``. Tells `ended` what went wrong, or None."""
+
+    __slots__ = ("_ended", "_message")
+
+    def __init__(self, message: QueueMessage, ended: Callable[[QueueMessage, BaseException | None], None]) -> None:
+        self._message: QueueMessage | None = message
+        self._ended = ended
+
+    def done(self) -> bool:
+        return self._message is None
+
+    def set_result(self, _: SettleResult, /) -> None:
+        self._end(None)
+
+    def set_exception(self, error: BaseException, /) -> None:
+        self._end(error)
+
+    def _end(self, error: BaseException | None) -> None:
+        message, self._message = self._message, None
+        assert message is not None
+        message.settled()
+        self._ended(message, error)
+
+
+class MessageHandler:
+    """Gives the messages of `source` to `handle`, `concurrency` of them at a time."""
+
+    def __init__(self, source: MessageSource, handle: Handle, concurrency: int) -> None:
+        self._source = source
+        self._pool = ThreadPoolExecutor(concurrency, thread_name_prefix="raftmq-worker")  # starts threads when needed
+        called = cast(AsyncHandle, handle) if is_async(handle) else OnThreads(handle, self._pool)
+        self._handle = source.around(called)
+        self._concurrency = concurrency
+        self._tasks: dict[QueueMessage, asyncio.Task[None]] = {}
+        """In order of their beginning, so that simulated runs are repeatable."""
+        self._working = 0
+        """Tasks whose function has not returned. The others settle their messages."""
+        self._unanswered = 0
+        """Acknowledgements under way."""
+        self._answered = asyncio.Event()
+        self._is_stopping = False
+        self._exit: BaseException | None = None
+        """By which the function has ended the program: SystemExit, say."""
+
+    async def run(self, stop: asyncio.Event | None) -> None:
+        """Return when `stop` is set or the source is over, and all that was begun has ended. Raises SystemExit where
+        the function does."""
+        stopping = asyncio.create_task((stop or asyncio.Event()).wait())
+        stopping.add_done_callback(self._stop)
+        start = asyncio.get_running_loop().create_task
+        try:
+            while not (self._is_stopping or self._source.is_over):
+                free = self._concurrency - self._working
+                messages = self._source.take(free) if free else []
+                for message in messages:
+                    self._tasks[message] = start(self._work_on(message))
+                self._working += len(messages)
+                if not messages:
+                    await self._wait(free)
+                if self._exit is not None:
+                    raise self._exit
+            while working := [task for task in self._tasks.values() if not task.done()]:
+                await asyncio.wait(working)
+            while self._unanswered:
+                self._answered.clear()
+                await self._answered.wait()
+            if self._exit is not None:
+                raise self._exit
+        finally:
+            ending = [*self._tasks.values(), stopping]
+            for task in ending:
+                task.cancel()
+            await asyncio.wait(ending)
+            for message in reversed(self._tasks):  # their tasks were cancelled before they began
+                self._source.put_back(message)
+            self._pool.shutdown(wait=False)
+
+    async def _wait(self, free: int) -> None:
+        """Until something has changed."""
+        self._source.waits(free)
+        try:
+            self._source.changed.clear()
+            await self._source.changed.wait()
+        finally:
+            self._source.waits(-free)
+
+    async def _work_on(self, message: QueueMessage) -> None:
+        error: BaseException | None
+        try:
+            try:
+                await self._handle(message)
+                error = await message._find_refusal() if message._has_open_verdict else None
+            except GeneratorExit:
+                raise
+            except BaseException as raised:  # noqa: BLE001  `_hand_back` raises it again, or logs it
+                error = raised
+            self._free()
+            if error is not None:
+                await self._hand_back(message, error)
+                return
+            if not self._is_stopping:
+                self._source.make_room(message.delivery)
+            if message._is_done:
+                self._unanswered += 1
+                self._source.acknowledge(message, _Acknowledgement(message, self._acknowledged))
+        finally:
+            del self._tasks[message]
+
+    async def _hand_back(self, message: QueueMessage, error: BaseException) -> None:
+        """The function has raised `error`. It is logged with its traceback: it may come from deep inside a library."""
+        if isinstance(error, SystemExit | KeyboardInterrupt):
+            self._exit = error
+            await message._hand_back(error)
+            self._source.changed.set()
+            return
+        if isinstance(error, asyncio.CancelledError) and is_cancelled():
+            await message._hand_back(error)
+            raise error
+        end = ""
+        try:
+            if not await message._hand_back(error):
+                where = f"raftmq queue peek {message.topic} {message.group}"
+                end = f", for the last time: it is a dead letter now ({where}), unless the group drops those"
+        finally:
+            _log.warning("%r was not handled%s: %r", message, end, error, exc_info=error)
+
+    def _acknowledged(self, message: QueueMessage, error: BaseException | None) -> None:
+        if error is not None:  # the message is delivered again, and the others go on
+            _log.warning("%r was not handled: %r", message, error)
+        self._unanswered -= 1
+        if not self._unanswered:
+            self._answered.set()
+
+    def _free(self) -> None:
+        """The function could get another message."""
+        self._working -= 1
+        self._source.asks()
+        self._source.changed.set()
+
+    def _stop(self, stopping: asyncio.Task[bool]) -> None:
+        self._is_stopping = True
+        self._source.changed.set()

@@ -1,0 +1,240 @@
+"""The leases of a worker: extended until their messages are settled.
+
+    granted ──a third of its length──> extended ──> extended ──> ...     while one of its messages is not settled
+                                           └ one call for all leases of a partition
+
+So a lease's length says how soon other workers get the messages of one that has died, not how long work may take.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from raftmq.client._queue.settling import TOKENS_MAX, SettleKind, Settler, SettleResult
+from raftmq.errors import RaftmqError
+
+_log = logging.getLogger("raftmq.queue")
+
+ABANDONED_MAX = 10_000
+"""Most abandoned messages that wait here to be released. Beyond this number the oldest are released early."""
+RETRY_S = 0.1
+"""Pause after an extension that failed."""
+BLOCKED_S = 1.0
+"""An event loop that is late by this, and by a third of a lease, was blocked by the program."""
+LONG_LEASES = 10
+"""Work that takes more leases than this is logged."""
+
+
+@dataclass(slots=True, eq=False)
+class Lease:
+    """The lease that all messages of an answer share."""
+
+    length_ms: int
+    since: float
+    """Begin of the lease by the event loop's clock; never later than its begin at the broker."""
+    loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop, repr=False)
+    """The event loop of this clock. The program may read `left_ms` from a thread without an event loop."""
+    is_fixed: bool = False
+    """It is that of one message, whose end the program has set."""
+
+    @property
+    def left_ms(self) -> int:
+        """For how many milliseconds the lease surely lasts; 0: it may have run out."""
+        elapsed_ms = (self.loop.time() - self.since) * 1000
+        return max(0, self.length_ms - math.ceil(elapsed_ms))
+
+    @property
+    def due(self) -> float:
+        """When the lease is to be extended: after a third of its length."""
+        return self.since + self.length_ms / 3_000
+
+
+@dataclass(slots=True, eq=False)
+class Delivery:
+    """What a worker knows of a message, also after the program has dropped it."""
+
+    topic: str
+    partition: int
+    offset: int
+    token: bytes
+    lease: Lease
+    taken: float | None = None
+    """When the program got the message; None: the message is prefetched."""
+    abandoned: float | None = None
+    """When the program dropped the message without settling it."""
+    takes_room: bool = True
+    """The program is not done with the message: it counts among those that the worker holds."""
+    is_logged: bool = False
+    """The warning that the work takes long has been logged."""
+
+    def __str__(self) -> str:
+        return f"{self.topic}/{self.partition}@{self.offset}"
+
+
+class Leases:
+    """The leases of a worker. ``freed`` is called for each message that the worker no longer holds. ``lease_ms``: set
+    by the program, and a limit for the work on a message: only the leases of prefetched messages are extended. None:
+    leases last as the group's settings say, and are extended until the message is settled."""
+
+    def __init__(self, settler: Callable[[int], Settler], freed: Callable[[], None], lease_ms: int | None) -> None:
+        self._settler = settler
+        self._freed = freed
+        self._lease_ms = lease_ms
+        self._held: dict[Delivery, None] = {}
+        """In order of arrival, so that simulated runs are repeatable."""
+        self._abandoned: dict[Delivery, None] = {}
+        """Messages that are not released yet, in the order in which they were abandoned."""
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.Handle | None = None
+        self._timer_due = 0.0
+        """When `_timer` runs. The handle itself does not say it where that is at once: uvloop then makes no timer."""
+        self._calls: dict[int, asyncio.Task[None]] = {}
+        """Calls under way that extend leases, by partition."""
+        self._releases: set[asyncio.Future[SettleResult]] = set()
+        self._has_warned = False
+        self._is_closed = False
+
+    def hold(self, deliveries: Iterable[Delivery], lease: Lease) -> None:
+        """Extend `lease`, which these messages share, from now on."""
+        self._held.update(dict.fromkeys(deliveries))
+        self._schedule(lease.due)
+
+    def watch(self, delivery: Delivery) -> None:
+        """The lease of a message is another one now: look at it when it is to be extended, or has ended."""
+        lease = delivery.lease
+        self._schedule(lease.since + lease.length_ms / 1000 if lease.is_fixed else lease.due)
+
+    def make_room(self, delivery: Delivery) -> None:
+        """The program is done with the message: another may be fetched. Until it is settled its lease is extended."""
+        if delivery.takes_room and delivery in self._held:
+            delivery.takes_room = False
+            self._freed()
+
+    def forget(self, delivery: Delivery) -> None:
+        """The message is settled, or another process will settle it."""
+        self.make_room(delivery)
+        self._held.pop(delivery, None)
+
+    def abandon(self, delivery: Delivery) -> bool:
+        """The program has dropped the message without settling it. The message is released after the time of a lease:
+        if it were released sooner, this worker would get it again at once. False: the message was settled, or
+        the program has said when it is to come again."""
+        if self._is_closed or delivery not in self._held:
+            return False
+        self.forget(delivery)
+        if delivery.lease.is_fixed:
+            return False
+        delivery.abandoned = self._loop.time()
+        self._abandoned[delivery] = None
+        if len(self._abandoned) > ABANDONED_MAX:
+            self._release(next(iter(self._abandoned)))
+        return True
+
+    async def close(self) -> None:
+        """Stop extending leases: messages that are not settled are delivered again when their leases have run out."""
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        for call in self._calls.values():
+            call.cancel()
+        if self._calls:
+            await asyncio.wait([*self._calls.values()])
+
+    # -- extending ---------------------------------------------------------------------------------------------------
+
+    def _schedule(self, due: float) -> None:
+        if self._is_closed:
+            return
+        if self._timer is not None:
+            if self._timer_due <= due:
+                return
+            self._timer.cancel()
+        self._timer_due = due = max(due, self._loop.time())
+        self._timer = self._loop.call_at(due, self._run, due)
+
+    def _run(self, due: float) -> None:
+        """Extend leases that are due, with all others of their partitions. What is settled soon needs no extension."""
+        self._timer = None
+        now = self._loop.time()
+        for delivery in [*self._abandoned]:
+            if now < (delivery.abandoned or 0) + delivery.lease.length_ms / 1000:
+                break
+            self._release(delivery)
+        leases: dict[int, dict[Lease, bytes]] = {}
+        for delivery in [*self._held, *self._abandoned]:
+            if delivery.partition not in self._calls and self._is_kept(delivery, now):
+                leases.setdefault(delivery.partition, {})[delivery.lease] = delivery.token
+        for partition, tokens in leases.items():
+            first = min(lease.due for lease in tokens)
+            if first <= now:
+                self._warn_if_blocked(now - due, min(lease.length_ms for lease in tokens) / 1000)
+                call = self._loop.create_task(self._extend(partition, tokens), name="raftmq-queue-extend")
+                self._calls[partition] = call
+            else:
+                self._schedule(first)
+
+    def _is_kept(self, delivery: Delivery, now: float) -> bool:
+        """Whether to extend the lease of a message. One whose lease has run out is no longer held by the worker."""
+        lease, taken = delivery.lease, delivery.taken
+        if taken is None or delivery.abandoned is not None:
+            return lease.length_ms > 0 and not lease.is_fixed
+        is_limited = lease.is_fixed or self._lease_ms is not None
+        if not lease.length_ms or (is_limited and not lease.left_ms):
+            self.forget(delivery)
+            return False
+        if is_limited:
+            self._schedule(lease.since + lease.length_ms / 1000)
+            return False
+        if (now - taken) * 1000 >= LONG_LEASES * lease.length_ms and not delivery.is_logged:
+            delivery.is_logged = True
+            _log.warning(
+                "%s has been worked on for %d s, and its lease is extended until it is settled: lease_ms of the worker "
+                "sets a limit",
+                delivery,
+                now - taken,
+            )
+        return True
+
+    def _release(self, delivery: Delivery) -> None:
+        """Release an abandoned message. If the call fails, the lease runs out by itself."""
+        del self._abandoned[delivery]
+        result = self._settler(delivery.partition).settle(delivery.token, SettleKind.RELEASE, None, "", "", b"")
+        self._releases.add(result)
+        result.add_done_callback(self._released)
+
+    def _released(self, result: asyncio.Future[SettleResult]) -> None:
+        self._releases.discard(result)
+        if not result.cancelled():
+            result.exception()  # marks the error as retrieved
+
+    async def _extend(self, partition: int, tokens: Mapping[Lease, bytes]) -> None:
+        retry_s = 0.0
+        try:
+            for first in range(0, len(tokens), TOKENS_MAX):
+                part, began = [*tokens.items()][first : first + TOKENS_MAX], self._loop.time()
+                settler = self._settler(partition)
+                left_ms, refused = await settler.extend([token for _, token in part], self._lease_ms)
+                for position, (lease, _) in enumerate(part):
+                    lease.length_ms, lease.since = 0 if position in refused else left_ms, began
+        except RaftmqError as error:
+            _log.info("leases of partition %d were not extended: %r", partition, error)
+            retry_s = RETRY_S
+            if not error.retriable:
+                for lease in tokens:
+                    lease.length_ms = 0
+        finally:
+            del self._calls[partition]
+        self._schedule(self._loop.time() + retry_s)
+
+    def _warn_if_blocked(self, late_s: float, lease_s: float) -> None:
+        if late_s > max(BLOCKED_S, lease_s / 3) and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "the event loop was blocked for %.1f s, in which no lease could be extended: call blocking code by "
+                "asyncio.to_thread, or use raftmq.blocking",
+                late_s,
+            )

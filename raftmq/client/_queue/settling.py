@@ -1,0 +1,368 @@
+"""Settling messages: messages of a partition that are settled at the same time go in one call.
+
+A call may be repeated, because a token that is settled again in the same way gets the same answer. So every failed call
+is tried again for as long as its error allows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any, NamedTuple, Protocol
+
+from raftmq.client._net import convert
+from raftmq.client._net.connection import NodeChannel
+from raftmq.client._net.convert import checked, to_duration
+from raftmq.client._net.router import Router
+from raftmq.client._produce.records import check_acks, to_record
+from raftmq.client.retry import OutcomeTracker, with_outcome
+from raftmq.client.types import Acks, BatchReceipt, NewRecord
+from raftmq.common import grpc_status
+from raftmq.errors import InvalidArgument, Outcome, RaftmqError
+from raftmq.v1 import queue_pb2, types_pb2
+
+CALL_TIMEOUT_MS = 10_000
+IN_FLIGHT_MAX = 2
+"""Calls under way for a partition; meanwhile messages collect for the next call."""
+TOKENS_MAX = 1_000
+"""Most tokens in a call, but for those that have to go with the last one."""
+ERROR_BYTES_MAX, REASON_BYTES_MAX = 1024, 128
+"""Most bytes of an error text, and of the reason for parking, that the broker accepts."""
+
+
+class SettleKind(Enum):
+    """How a worker settles a message."""
+
+    ACK = "ack"
+    RELEASE = "release"
+    RETRY = "retry"
+    PARK = "park"
+
+
+@dataclass(frozen=True, slots=True)
+class SettleResult:
+    """The result of settling a message."""
+
+    already_processed: bool = False
+    is_at_end: bool = False
+    """The message was to come again, but has failed, or was delivered, too often: it is parked or dropped."""
+
+
+_SETTLED = SettleResult()
+
+
+@dataclass(frozen=True, slots=True)
+class AckReceipt:
+    """The result of acknowledging messages and publishing records in one step."""
+
+    receipt: BatchReceipt | None
+    """Receipt of the records, which are in the same log entry as the acknowledgements. None: nothing was published."""
+    already_processed: tuple[int, ...] = ()
+    """Positions of messages whose work was done before, for others. They are acknowledged, the rest stays leased."""
+
+
+class SettleOptions(NamedTuple):
+    """How a message is settled. Messages with equal options go in one call."""
+
+    kind: SettleKind
+    delay_ms: int | None = None
+    reason: str = ""
+    error: str = ""
+    undelivered: bool = False
+    """Of a release: the program has not seen the message, so that it counts as no delivery."""
+
+
+_ACK = SettleOptions(SettleKind.ACK)
+_UNDELIVERED = SettleOptions(SettleKind.RELEASE, undelivered=True)
+
+
+class SettleAnswer(Protocol):
+    """Takes what settling a message came to: a future, or whoever does not wait for it."""
+
+    def done(self) -> bool: ...
+    def set_result(self, result: SettleResult, /) -> None: ...
+    def set_exception(self, error: BaseException, /) -> None: ...
+
+
+class PendingSettle(NamedTuple):
+    """A message that is to be settled."""
+
+    options: SettleOptions
+    token: bytes
+    processed_key: bytes
+    answer: SettleAnswer
+    is_doubtful: bool = False
+    """It may have been settled by a call that failed."""
+    is_joined: bool = False
+    """It goes in the same call as the one before it."""
+
+
+class Settler:
+    """Settles the messages of one partition and group. ``timeout_ms``: how long a failed call is repeated."""
+
+    def __init__(self, router: Router, topic: str, group: str, partition: int, timeout_ms: int) -> None:
+        self._router = router
+        self._topic = topic
+        self._group = group
+        self._partition = partition
+        self._timeout_ms = timeout_ms
+        self._pending: list[PendingSettle] = []
+        self._is_due = False
+        self._calls: set[asyncio.Task[None]] = set()
+        self._travel_with_polls = True
+        """Until a node ignores acknowledgements that come with a poll."""
+
+    def settle(
+        self, token: bytes, kind: SettleKind, delay_ms: int | None, reason: str, error: str, processed_key: bytes
+    ) -> asyncio.Future[SettleResult]:
+        """Settle one message. The future raises LeaseExpired, InvalidArgument, or the last error if no node
+        answered."""
+        options = SettleOptions(kind, delay_ms, reason, error)
+        answer: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
+        self._pending.append(PendingSettle(options, token, processed_key, answer))
+        self._wake()
+        return answer
+
+    def give_back(self, token: bytes) -> asyncio.Future[SettleResult]:
+        """Release a message that the program has not seen. The future raises as that of `settle`."""
+        answer: asyncio.Future[SettleResult] = asyncio.get_running_loop().create_future()
+        self._pending.append(PendingSettle(_UNDELIVERED, token, b"", answer))
+        self._wake()
+        return answer
+
+    def ack(self, token: bytes, answer: SettleAnswer) -> None:
+        """Acknowledge a message, and tell `answer` what became of it: sooner than a future would, and for less."""
+        self._pending.append(PendingSettle(_ACK, token, b"", answer))
+        self._wake()
+
+    def ack_together(self, acks: Sequence[tuple[bytes, SettleAnswer]]) -> None:
+        """As `ack`, for tokens that go in one call, in this order."""
+        self._pending += [PendingSettle(_ACK, token, b"", to, is_joined=at > 0) for at, (token, to) in enumerate(acks)]
+        self._wake()
+
+    async def extend(
+        self, tokens: Sequence[bytes], lease_ms: int | None, *, alone: bool = False
+    ) -> tuple[int, dict[int, RaftmqError]]:
+        """Extend leases. Returns for how many milliseconds the shortest of them lasts from the time of the answer; and,
+        by position, the errors of leases that were not extended. Raises the last error if no node answered."""
+        request = checked(queue_pb2.ExtendRequest)(
+            topic=self._topic,
+            group=self._group,
+            tokens=tokens,
+            lease=None if lease_ms is None else to_duration(lease_ms, "lease_ms"),
+            alone=alone,
+        )
+        response, doubtful = await self._call(lambda node: node.queue.Extend, request)
+        refused = {failure.position: _refusal(failure.error, doubtful) for failure in response.failures}
+        return int(response.lease.ToMilliseconds()), refused
+
+    async def ack_and_publish(
+        self, tokens: Sequence[bytes], processed_keys: Sequence[bytes], records: Sequence[NewRecord], acks: Acks
+    ) -> AckReceipt:
+        """Acknowledge messages and publish records: both happen, or neither. Raises LeaseExpired, an error that refuses
+        the records, or the last error, which is UNKNOWN if an attempt may have been applied."""
+        check_acks(acks)
+        request = checked(queue_pb2.AckAndPublishRequest)(
+            topic=self._topic,
+            group=self._group,
+            tokens=tokens,
+            processed_keys=processed_keys,
+            records=[to_record(record, self._router.metadata.clock) for record in records],
+            acks=acks.value,
+        )
+        request.timeout.FromMilliseconds(min(self._timeout_ms, CALL_TIMEOUT_MS))
+        loop = asyncio.get_running_loop()
+        began, attempts = loop.time(), 0
+
+        def select(node: NodeChannel) -> Any:
+            nonlocal attempts
+            attempts += 1
+            return node.queue.AckAndPublish
+
+        response, _ = await self._call(select, request)
+        if not response.HasField("receipt"):
+            return AckReceipt(None, tuple(response.already_processed))
+        latency_us = int((loop.time() - began) * 1_000_000)
+        return AckReceipt(convert.receipt(response.receipt, latency_us=latency_us, attempts=attempts))
+
+    async def ack_in(self, transaction: types_pb2.Transaction, tokens: Sequence[bytes]) -> None:
+        """Acknowledge messages, which counts with `transaction`. Raises the first error, if any of them is refused:
+        LeaseExpired, say. Then the transaction is to be aborted."""
+        for first in range(0, len(tokens), TOKENS_MAX):
+            request = queue_pb2.AckRequest(
+                topic=self._topic,
+                group=self._group,
+                tokens=tokens[first : first + TOKENS_MAX],
+                transaction=transaction,
+            )
+            response, doubtful = await self._call(lambda node: node.queue.Ack, request)
+            for failure in response.failures:
+                raise _refusal(failure.error, doubtful)
+
+    # -- acknowledgements that travel with a poll ---------------------------------------------------------------------
+
+    def take_acks(self) -> list[PendingSettle]:
+        """Acknowledgements that wait for a call, for a poll that leaves now: the leader then writes one log entry for
+        both. Either `acked` or `not_acked` is to be called with them."""
+        if not self._travel_with_polls:
+            return []
+        acks = [pending for pending in self._pending if pending.options == _ACK and not pending.processed_key]
+        if len(acks) > TOKENS_MAX:
+            return []
+        self._remove(acks)
+        return acks
+
+    def acked(self, messages: Sequence[PendingSettle], response: queue_pb2.ReceiveResponse) -> None:
+        """The poll was answered. A node of an earlier version has ignored them."""
+        if response.HasField("acked"):
+            _resolve(messages, response.acked, doubtful=False)
+        elif messages:
+            self._travel_with_polls = False
+            self.not_acked(messages)
+
+    def not_acked(self, messages: Sequence[PendingSettle]) -> None:
+        """The poll failed. They are acknowledged by a call of their own."""
+        if messages:
+            self._pending[:0] = [message._replace(is_doubtful=True) for message in messages]
+            self._wake()
+
+    async def drained(self) -> None:
+        """Return when all messages are settled, or have failed."""
+        while self._pending or self._calls:
+            if self._calls:
+                await asyncio.wait(set(self._calls))
+            else:
+                await asyncio.sleep(0)
+
+    def _wake(self) -> None:
+        """Send what is pending in the loop's pass after the next: a poll in the next takes acknowledgements along."""
+        if not self._is_due:
+            self._is_due = True
+            loop = asyncio.get_running_loop()
+            loop.call_soon(loop.call_soon, self._send)
+
+    def _send(self) -> None:
+        self._is_due = False
+        while self._pending and len(self._calls) < IN_FLIGHT_MAX:
+            options = self._pending[0].options
+            alike = [pending for pending in self._pending if pending.options == options]
+            del alike[next((at for at in range(TOKENS_MAX, len(alike)) if not alike[at].is_joined), len(alike)) :]
+            self._remove(alike)
+            call = asyncio.create_task(self._settle(options, alike), name="raftmq-queue-settle")
+            self._calls.add(call)
+            call.add_done_callback(self._done)
+
+    def _remove(self, taken: Sequence[PendingSettle]) -> None:
+        """A call takes these of the pending messages."""
+        if len(taken) == len(self._pending):
+            self._pending = []
+        elif taken:
+            known = set(map(id, taken))
+            self._pending = [pending for pending in self._pending if id(pending) not in known]
+
+    def _done(self, call: asyncio.Task[None]) -> None:
+        self._calls.discard(call)
+        if self._pending:
+            self._wake()
+
+    async def _settle(self, options: SettleOptions, messages: Sequence[PendingSettle]) -> None:
+        tokens, keys = [message.token for message in messages], [message.processed_key for message in messages]
+        try:
+            select, request = settle_request(self._topic, self._group, options, tokens, keys)
+            response, doubtful = await self._call(select, request)
+        except BaseException as error:
+            if len(messages) > 1 and isinstance(error, InvalidArgument):
+                # One message has a wrong value: find it by halves, and settle the others.
+                half = len(messages) // 2
+                await asyncio.gather(self._settle(options, messages[:half]), self._settle(options, messages[half:]))
+                return
+            for message in messages:
+                if not message.answer.done():
+                    doubt = OutcomeTracker(message.is_doubtful)
+                    message.answer.set_exception(doubt.of(error).copy() if isinstance(error, RaftmqError) else error)
+            if not isinstance(error, RaftmqError):
+                raise
+            return
+        _resolve(messages, response, doubtful=doubtful)
+
+    async def _call(self, select: Callable[[NodeChannel], Any], request: Any) -> tuple[Any, bool]:
+        """The answer, and whether an earlier attempt may have been applied as well."""
+        doubt = OutcomeTracker()
+
+        async def attempt() -> Any:
+            try:
+                return await self._router.to_partition(
+                    self._topic, self._partition, select, request, timeout_ms=min(self._timeout_ms, CALL_TIMEOUT_MS)
+                )
+            except RaftmqError as error:
+                doubt.note(error)
+                raise
+
+        try:
+            answer = await self._router.policy.call(attempt, lambda error: error.retriable, timeout_ms=self._timeout_ms)
+        except RaftmqError as error:
+            raise doubt.of(error) from None
+        return answer, doubt.is_there
+
+
+def _resolve(messages: Sequence[PendingSettle], response: Any, *, doubtful: bool) -> None:
+    """Tell those who settled `messages` what became of them, by position in `response`."""
+    refused = {failure.position: failure.error for failure in response.failures}
+    known = set(getattr(response, "already_processed", ()))
+    ended = set(getattr(response, "at_end", ()))
+    for position, message in enumerate(messages):
+        if message.answer.done():
+            continue
+        if position in refused:
+            message.answer.set_exception(_refusal(refused[position], doubtful or message.is_doubtful))
+        elif position in known or position in ended:
+            message.answer.set_result(SettleResult(position in known, position in ended))
+        else:
+            message.answer.set_result(_SETTLED)
+
+
+def _refusal(error: Any, doubtful: bool) -> RaftmqError:
+    """The error of a message that was not settled: UNKNOWN if an earlier attempt may have ended its lease."""
+    refusal = grpc_status.from_message(error)
+    return with_outcome(refusal, Outcome.UNKNOWN) if doubtful else refusal
+
+
+def settle_request(
+    topic: str, group: str, options: SettleOptions, tokens: Sequence[bytes], processed_keys: Sequence[bytes] = ()
+) -> tuple[Callable[[NodeChannel], Any], Any]:
+    """The method that settles these tokens, and its request. Raises InvalidArgument for wrong values."""
+    match options.kind:
+        case SettleKind.ACK:
+            keys = processed_keys if any(processed_keys) else ()
+            ack = checked(queue_pb2.AckRequest)(topic=topic, group=group, tokens=tokens, processed_keys=keys)
+            return lambda node: node.queue.Ack, ack
+        case SettleKind.RELEASE:
+            return lambda node: node.queue.Release, checked(queue_pb2.ReleaseRequest)(
+                topic=topic, group=group, tokens=tokens, undelivered=options.undelivered
+            )
+        case SettleKind.RETRY:
+            retry = checked(queue_pb2.RetryRequest)(
+                topic=topic,
+                group=group,
+                tokens=tokens,
+                delay=None if options.delay_ms is None else to_duration(options.delay_ms, "delay_ms"),
+                error=_shortened(options.error),
+            )
+            return lambda node: node.queue.Retry, retry
+        case SettleKind.PARK:
+            park = checked(queue_pb2.ParkRequest)(
+                topic=topic,
+                group=group,
+                tokens=tokens,
+                reason=_shortened(options.reason, REASON_BYTES_MAX),
+                error=_shortened(options.error),
+            )
+            return lambda node: node.queue.Park, park
+
+
+def _shortened(text: str, most: int = ERROR_BYTES_MAX) -> str:
+    """The first `most` bytes of a text, as the broker accepts no more. That of an exception may hold unpaired
+    surrogates."""
+    return text.encode(errors="replace")[:most].decode(errors="ignore")

@@ -1,0 +1,292 @@
+"""Who is calling? The answer to passwords, session tokens, JSON web tokens and access keys, whatever protocol they
+arrive by.
+
+A credential is checked when it is seen for the first time and then remembered, until it expires or users change: a call
+costs a look-up. No IO but that of `TokenVerifier` and `Seeds`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import binascii
+import hmac
+import secrets
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import NoReturn, Protocol
+
+from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.guessing import GuessLimits, network_of
+from raftmq.common.auth.keys import AccessKey, Seeds, UnknownKey
+from raftmq.common.auth.scram import MECHANISMS, ScramError, ServerExchange, Verifier, decoy, matches
+from raftmq.common.auth.sessions import LIFETIME_S, PREFIX, Session, SessionKind, SessionSigner
+from raftmq.common.auth.tokens import TokenVerifier
+from raftmq.common.frozen import frozen
+from raftmq.errors import InvalidArgument, NotReady, Unauthenticated
+
+REMEMBERED = 10_000
+"""Credentials; of more, the oldest are checked anew."""
+TRUSTED_S = 300
+"""After so long, a JSON web token or a password that comes with each call is checked again: its issuer may have
+withdrawn the key."""
+WRONG = "the name or the password is wrong"
+
+
+class UserDirectory(Protocol):
+    """The users at one version of the cluster's metadata. Any change makes another object."""
+
+    @property
+    def secret(self) -> bytes: ...
+    @property
+    def newest_version(self) -> int: ...
+    @property
+    def keys(self) -> Mapping[str, AccessKey]: ...
+    def version(self, name: str) -> int: ...
+    def has_ended(self, name: str, expires_s: int) -> bool: ...
+    def verifier(self, name: str, mechanism: str) -> Verifier | None: ...
+
+
+@frozen
+class SignedIn:
+    caller: Caller
+    token: str
+    expires_s: int
+    """Seconds since 1970."""
+
+
+Finish = Callable[[bytes], tuple[bytes, SignedIn]]
+"""Takes the client's proof, and returns the server's signature and the session. Raises Unauthenticated, Overloaded and
+InvalidArgument."""
+
+
+@dataclass(slots=True)
+class _Known:
+    caller: Caller
+    expires_s: float
+    session: Session | None
+    """None: another credential, which is not bound to the version of a user."""
+    users: UserDirectory
+    """Those for which it was last checked."""
+
+
+class Authenticator:
+    """Knows callers by their credentials, on one node and one event loop."""
+
+    def __init__(
+        self,
+        users: Callable[[], UserDirectory],
+        cluster_id: str,
+        tokens: TokenVerifier | None = None,
+        clock: Callable[[], float] = time.time,
+        seeds: Seeds | None = None,
+    ) -> None:
+        """`users`: the newest that the node knows. `clock`: seconds since 1970."""
+        self._users = users
+        self.cluster_id = cluster_id
+        self._tokens = tokens
+        self._clock = clock
+        self.seeds = seeds or Seeds()
+        self._limits = GuessLimits(time.monotonic)
+        self._key_limits = GuessLimits(time.monotonic)
+        self.note_failure: Callable[[str, str], None] = lambda name, address: None
+        """Called with the name for which a wrong password was given, and where it came from, for the audit log. The
+        server sets it."""
+        self._known: OrderedDict[str, _Known] = OrderedDict()
+        self._wrong: OrderedDict[str, int] = OrderedDict()
+        """Passwords that were refused, with the version of their user. The same one again is no guess: a browser or a
+        job that goes on sending an old one must not lock out everybody at its address."""
+        self._signer: SessionSigner | None = None
+        self._hashing = asyncio.Lock()
+        self._key = secrets.token_bytes(32)
+
+    # -- credentials that come with a call ---------------------------------------------------------------------------
+
+    async def identify(self, authorization: str, address: str, *, is_encrypted: bool) -> Caller:
+        """The caller of a call with this ``authorization``, as HTTP has it. Raises Unauthenticated, whose text says
+        what is wrong, Overloaded where too many passwords were wrong, and NotReady where this node cannot tell yet.
+
+        `is_encrypted`: a password that comes over a plain connection is refused.
+        """
+        return self.recall(authorization) or await self._check(authorization, address, is_encrypted=is_encrypted)
+
+    def recall(self, authorization: str) -> Caller | None:
+        """The caller, if this credential is remembered and still holds."""
+        known = self._known.get(self._name_of(authorization))
+        if known is None or known.expires_s <= self._clock():
+            return None
+        users = self._users()
+        if known.users is not users:
+            if known.session is None or ended(known.session, users):
+                return None
+            known.users = users
+        return known.caller
+
+    def _name_of(self, authorization: str) -> str:
+        """Under which a credential is remembered: no password stays in memory."""
+        if authorization[:6].lower() != "basic ":
+            return authorization
+        return hmac.digest(self._key, authorization.encode("utf-8", "replace"), "sha256").hex()
+
+    async def _check(self, authorization: str, address: str, *, is_encrypted: bool) -> Caller:
+        scheme, _, credential = authorization.partition(" ")
+        credential, session = credential.strip(), None
+        users, expires_s = self._users(), self._clock() + TRUSTED_S
+        match scheme.lower():
+            case "bearer" if credential.startswith(PREFIX):
+                session = self.session(credential)
+                caller, expires_s = Caller.user(session.name, session.proven_until_s), session.expires_s
+            case "bearer" if self._tokens is not None:
+                identity = await self._tokens.verify(credential)
+                caller, expires_s = Caller.user(identity.name, 0), min(expires_s, identity.expires_s)
+            case "bearer":
+                raise Unauthenticated("the token is no session of this cluster, and it accepts no others")
+            case "basic" if not is_encrypted:
+                raise Unauthenticated("a password is accepted over TLS only")
+            case "basic":
+                caller = await self._by_password(credential, address)
+            case _:
+                raise Unauthenticated("'authorization' begins with 'Bearer' or 'Basic'")
+        if not caller.name:
+            raise Unauthenticated("the token names no user that this cluster can have")
+        self._known[self._name_of(authorization)] = _Known(caller, expires_s, session, users)
+        if len(self._known) > REMEMBERED:
+            self._known.popitem(last=False)
+        return caller
+
+    def session(self, token: str) -> Session:
+        """What this token stands for now. Raises Unauthenticated, and NotReady where this node cannot tell yet."""
+        users = self._users()
+        session = self._signing(users).read(token)
+        if session is None:
+            raise Unauthenticated("the session is none of this cluster: sign in again")
+        if session.expires_s <= self._clock():
+            raise Unauthenticated("the session has expired: sign in again")
+        if ended(session, users):
+            raise Unauthenticated("the session has ended: its user has logged out, was deleted or has another password")
+        return session
+
+    async def _by_password(self, credential: str, address: str) -> Caller:
+        try:
+            name, colon, password = base64.b64decode(credential, validate=True).decode().partition(":")
+        except (binascii.Error, ValueError):
+            colon = ""
+        if not colon:
+            raise Unauthenticated("'Basic' is followed by NAME:PASSWORD in base64")
+        version, shown = self._users().version(name), self._name_of(f"Basic {credential}")
+        if self._wrong.get(shown) == version:
+            self.note_failure(name, address)
+            raise Unauthenticated(WRONG)
+        self._limits.check(name, address)
+        mechanism = next(iter(MECHANISMS))
+        # One at a time: wrong passwords must not keep all processors busy, nor pass the limits side by side.
+        async with self._hashing:
+            self._limits.check(name, address)
+            if not await asyncio.to_thread(matches, self._verifier(name, mechanism), password):
+                self._wrong[shown] = version
+                if len(self._wrong) > REMEMBERED:
+                    self._wrong.popitem(last=False)
+                self._failed(name, address)
+        self._limits.succeeded(name, address)
+        return Caller.user(name)
+
+    # -- access keys -------------------------------------------------------------------------------------------------
+
+    async def by_access_key(self, key_id: str, address: str, is_signed_by: Callable[[str], bool]) -> Caller:
+        """The user of an access key. `is_signed_by`: whether the request was signed by this secret. Raises UnknownKey,
+        Unauthenticated, Overloaded where too many signatures were wrong, and Unavailable.
+
+        Wrong signatures count as wrong passwords do, but for each key apart. They differ with each request, so a
+        program that goes on with one wrong secret looks like one that guesses, and must not lock out its neighbours.
+        """
+        key = self._users().keys.get(key_id)
+        secret = "" if key is None else await self.seeds.secret(key)
+        if key is None or key_id not in self._users().keys:
+            self.note_failure("", address)  # without the id, which may be a secret in the wrong place
+            raise UnknownKey("there is no access key of this id: it may have been withdrawn")
+        source = f"{key_id} {network_of(address)}"
+        self._key_limits.check(key_id, source)
+        if not is_signed_by(secret):
+            self._key_limits.failed(key_id, source)
+            self.note_failure(key.user, address)
+            raise Unauthenticated("the signature is not that of this request by the secret of this access key")
+        self._key_limits.succeeded(key_id, source)
+        return Caller.user(key.user, 0)
+
+    # -- logins ------------------------------------------------------------------------------------------------------
+
+    def begin(self, mechanism: str, first: bytes, address: str) -> tuple[bytes, Finish]:
+        """Begin a login by SCRAM: the challenge for the client, and what takes its proof. Raises InvalidArgument."""
+        if mechanism not in MECHANISMS:
+            raise InvalidArgument(f"is none of {', '.join(MECHANISMS)}", field="mechanism")
+        try:
+            exchange = ServerExchange(mechanism, first)
+        except ScramError as error:
+            raise InvalidArgument(str(error), field="data") from None
+        version = self._users().version(exchange.user)
+        challenge = exchange.challenge(self._verifier(exchange.user, mechanism))
+        return challenge, partial(self._finish, exchange, version, address)
+
+    def _finish(self, exchange: ServerExchange, version: int, address: str, proof: bytes) -> tuple[bytes, SignedIn]:
+        self._limits.check(exchange.user, address)
+        try:
+            signature = exchange.finish(proof)
+        except ScramError as error:
+            raise InvalidArgument(str(error), field="data") from None
+        if signature is None:
+            self._failed(exchange.user, address)
+        self._limits.succeeded(exchange.user, address)
+        return signature, self.sign_in(SessionKind.PASSWORD, exchange.user, version)
+
+    def _verifier(self, name: str, mechanism: str) -> Verifier:
+        users = self._users()
+        secret = users.secret or self.cluster_id.encode()  # without a secret there is no user, which is no secret
+        return users.verifier(name, mechanism) or decoy(mechanism, name, secret)
+
+    def sign_in(
+        self, kind: SessionKind, name: str, version: int = 0, until_s: int = 2**62, lifetime_s: int = LIFETIME_S
+    ) -> SignedIn:
+        """A session for a caller who has shown who it is. `until_s`: when it ends at the latest."""
+        if not Caller.user(name).name:
+            raise Unauthenticated("the certificate names no user that this cluster can have")
+        users, expires_s = self._users(), min(int(self._clock()) + lifetime_s, until_s)
+        while users.has_ended(name, expires_s):  # who logs out and in within a second gets another session
+            expires_s += 1
+        token = self._signing(users).sign(Session(kind, name, version, expires_s))
+        return SignedIn(Caller.user(name), token, expires_s)
+
+    async def sign_in_by_password(
+        self, credential: bytes, address: str, *, is_encrypted: bool, lifetime_s: int = LIFETIME_S
+    ) -> SignedIn:
+        """A session for NAME:PASSWORD, as bytes. Raises what `identify` raises."""
+        authorization = f"Basic {base64.b64encode(credential).decode()}"
+        caller = await self.identify(authorization, address, is_encrypted=is_encrypted)
+        version = self._users().version(caller.name)
+        return self.sign_in(SessionKind.PASSWORD, caller.name, version, lifetime_s=lifetime_s)
+
+    def remaining_ms(self, signed_in: SignedIn) -> int:
+        return max(0, int((signed_in.expires_s - self._clock()) * 1000))
+
+    def _signing(self, users: UserDirectory) -> SessionSigner:
+        if self._signer is None:
+            if not users.secret:
+                raise NotReady("this node has not yet learnt the secret of the cluster, by which sessions are signed")
+            self._signer = SessionSigner(users.secret, self.cluster_id)  # the secret never changes
+        return self._signer
+
+    def _failed(self, name: str, address: str) -> NoReturn:
+        self._limits.failed(name, address)
+        self.note_failure(name, address)
+        raise Unauthenticated(WRONG)
+
+
+def ended(session: Session, users: UserDirectory) -> bool:
+    """Whether the session's user has logged out of it, was deleted or got another password. A node that has not heard
+    yet of the version with which the user signed in believes the signature."""
+    if users.has_ended(session.name, session.expires_s):
+        return True
+    is_bound = session.kind is SessionKind.PASSWORD and session.version <= users.newest_version
+    return is_bound and users.version(session.name) != session.version

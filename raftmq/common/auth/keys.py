@@ -1,0 +1,131 @@
+"""Access keys: an id and a secret, by which the clients of SQS and SNS sign each request.
+
+To check a signature takes the secret itself, so a verifier, as passwords have it, does not do. And yet no secret is
+stored. Nodes compute it when they need it:
+
+    secret = HMAC(seed, id and user)
+
+The metadata has the id, the user and the name of the seed. The seed is in a file beside the certificates, which is in
+no data directory and no backup. Ids are random and chosen by a node, so no call can have a secret told a second time.
+
+The file may have several seeds, one a line. New keys come from the first; a key counts while its seed is there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import hmac
+import math
+import re
+import secrets
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Protocol
+
+import structlog
+
+from raftmq.common.tls.pem import CertificateError, is_exposed, read
+from raftmq.errors import PreconditionFailed, Unauthenticated, Unavailable
+
+READ_EVERY_S = 2.0
+"""While keys are used. A new file needs no restart."""
+_SEED = re.compile(rb"[0-9a-fA-F]{64}")
+
+_log = structlog.get_logger(__name__)
+
+
+class UnknownKey(Unauthenticated):
+    """There is no access key of this id, or it was withdrawn."""
+
+
+class AccessKey(Protocol):
+    @property
+    def key_id(self) -> str: ...
+    @property
+    def user(self) -> str: ...
+    @property
+    def seed(self) -> str: ...
+
+
+def new_key_id() -> str:
+    """20 capitals and digits, as programs expect of such an id. 80 bits are random."""
+    return "RMQK" + base64.b32encode(secrets.token_bytes(10)).decode()
+
+
+def is_key_id(text: str) -> bool:
+    return len(text) == 20 and text.startswith("RMQK")
+
+
+def new_seed() -> bytes:
+    """A line of the file."""
+    return f"{secrets.token_hex(32)}\n".encode()
+
+
+def secret_of(seed: bytes, key_id: str, user: str) -> str:
+    """40 capitals and digits (200 bits), which need no escaping in an address such as ``sqs://ID:SECRET@``."""
+    return base64.b32encode(hmac.digest(seed, f"secret {key_id} {user}".encode(), "sha256")[:25]).decode()
+
+
+def seeds_in(text: bytes) -> dict[str, bytes]:
+    """The seeds of a file, in its order, by their names, which tell nothing of them. Other lines are passed over."""
+    found = (bytes.fromhex(line.decode()) for line in map(bytes.strip, text.splitlines()) if _SEED.fullmatch(line))
+    return {hmac.digest(seed, b"name", "sha256")[:8].hex(): seed for seed in found}
+
+
+class Seeds:
+    """The file of seeds, as one node has it. `file`: None: the cluster has no certificates, and so no such file."""
+
+    def __init__(self, file: Path | None = None, clock: Callable[[], float] = time.monotonic) -> None:
+        self._file = file
+        self._clock = clock
+        self._seeds: Mapping[str, bytes] = {}
+        self._read_at = -math.inf
+        self._reading = asyncio.Lock()
+        self._missed: set[str] = set()
+        """Seeds whose absence is in the log."""
+
+    async def by_name(self) -> Mapping[str, bytes]:
+        if self._file is not None and self._is_stale():
+            async with self._reading:
+                if self._is_stale():
+                    self._seeds = await asyncio.to_thread(self._read, self._file)
+                    self._read_at = self._clock()
+        return self._seeds
+
+    async def for_new_keys(self) -> tuple[str, bytes]:
+        """The name of a seed, and the seed. Raises PreconditionFailed."""
+        if self._file is None:
+            raise PreconditionFailed("this cluster has no 'tls:', and takes any access key: it needs none of its own")
+        self._read_at = -math.inf  # whoever makes a key may have written the file a moment ago
+        for first in (await self.by_name()).items():
+            return first
+        raise PreconditionFailed(
+            f"the controller's leader can read no seed of access keys in {self._file}: 'raftmq certs create' writes "
+            "that file; copy it to all nodes"
+        )
+
+    async def secret(self, key: AccessKey) -> str:
+        """Raises Unavailable if this node lacks the seed: another one may have it."""
+        seed = (await self.by_name()).get(key.seed)
+        if seed is None:
+            if key.seed not in self._missed:
+                self._missed.add(key.seed)
+                _log.warning("the seed of an access key is missing", key=key.key_id, file=str(self._file))
+            raise Unavailable(f"this node lacks the seed of access key {key.key_id}: see its log")
+        return secret_of(seed, key.key_id, key.user)
+
+    def _is_stale(self) -> bool:
+        return self._clock() - self._read_at >= READ_EVERY_S
+
+    def _read(self, file: Path) -> Mapping[str, bytes]:
+        try:
+            seeds = seeds_in(read(file))
+        except CertificateError:
+            return {}
+        if seeds != self._seeds:
+            self._missed = set()
+            if is_exposed(file):
+                _log.warning("every user of this machine can read the seed of access keys", file=str(file))
+        return seeds

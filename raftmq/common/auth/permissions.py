@@ -1,0 +1,84 @@
+"""What a caller may do, by the rules of the moment. Any listener can ask: nothing here knows a protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from raftmq.common.auth.callers import Caller, CallerKind
+from raftmq.common.auth.rules import ALL_OPERATIONS, EVERYONE, Operation, Resource, Rules, is_own, rights
+
+NAME_CHARACTERS = 250
+"""One more than any name has: longer ones are decided, and remembered, by their beginning."""
+DECISIONS_MAX = 10_000
+"""That are remembered. Callers may ask for any number of names, and then all are forgotten."""
+
+Sees = Callable[[Resource, str], bool]
+"""Whether somebody may describe the thing of this kind and name."""
+
+
+def everything(_resource: Resource, _name: str) -> bool:
+    """What this cluster itself sees, and everybody without permissions."""
+    return True
+
+
+_DESCRIBE = int(Operation.DESCRIBE)
+
+
+class Permissions:
+    """Decisions are remembered until the rules change."""
+
+    def __init__(self, administrators: Collection[str], rules: Callable[[], Rules]) -> None:
+        """`administrators`: users that may do everything, whatever the rules say."""
+        self.administrators = frozenset(administrators)
+        self._rules = rules
+        self._decided_by: Rules | None = None
+        self._decisions: dict[tuple[str, Resource, str], int] = {}
+        self._seen: set[tuple[str, Resource, str]] = set()
+        """What users could describe by rules before the present ones."""
+
+    def rights(self, caller: Caller, resource: Resource, name: str) -> int:
+        """The operations that `caller` may do with `name`, added up. Only the name counts: whether there is such a
+        thing does not matter, and takes no time."""
+        if caller.kind is not CallerKind.USER or caller.name in self.administrators:
+            return self._decide({}, caller, resource, name)
+        name = name[:NAME_CHARACTERS]
+        rules = self._rules()
+        if rules is not self._decided_by:
+            self._decided_by = rules
+            if len(self._seen) >= DECISIONS_MAX:
+                self._seen.clear()
+            self._seen.update(known for known, allowed in self._decisions.items() if allowed & _DESCRIBE)
+            self._decisions.clear()
+        key = (caller.name, resource, name)
+        known = self._decisions.get(key)
+        if known is None:
+            if len(self._decisions) >= DECISIONS_MAX:
+                self._decisions.clear()
+            known = self._decisions[key] = self._decide(rules, caller, resource, name)
+        return known
+
+    def has_seen(self, caller: Caller, resource: Resource, name: str) -> bool:
+        """Whether `caller` could describe it a while ago, so that nothing is given away by saying that this is over."""
+        return (caller.name, resource, name[:NAME_CHARACTERS]) in self._seen
+
+    def may_with_any(self, caller: Caller, resource: Resource, operation: Operation) -> bool:
+        """Whether there is a name with which `caller` may do this, as far as what is allowed tells. What is denied is
+        not looked at."""
+        if caller.kind is CallerKind.NODE or caller.name in self.administrators:
+            return True
+        users = map(self._rules().get, (caller.name, EVERYONE))
+        found = (rule for its_rules in users if its_rules is not None for rule in its_rules.by_name.values())
+        return any(rule.resource is resource and rule.allow & operation for rule in found)
+
+    def may_describe(self, caller: Caller, resource: Resource, name: str) -> bool:
+        """For lists: it remembers nothing."""
+        return bool(self._decide(self._rules(), caller, resource, name) & _DESCRIBE)
+
+    def _decide(self, rules: Rules, caller: Caller, resource: Resource, name: str) -> int:
+        if caller.kind is CallerKind.NODE or caller.name in self.administrators:
+            return ALL_OPERATIONS
+        if caller.kind is not CallerKind.USER:
+            return 0
+        if resource is Resource.TOPIC and is_own(name):
+            return rights(rules, caller.name, Resource.CLUSTER, "") & Operation.DESCRIBE.value
+        return rights(rules, caller.name, resource, name)

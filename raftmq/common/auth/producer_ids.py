@@ -1,0 +1,57 @@
+"""Producer ids that belong to a user, so that nobody can continue or fence the producers of others.
+
+    id = mark of the user (17 bits), number (36 bits)
+
+A partition goes by the id of a batch: who writes under another producer's id can end that producer. With permissions
+each id therefore begins with a mark, which follows from the user's name and the cluster's secret: any node can check
+it, and none has to remember who got which id. Neither clients nor the log change. Two users have the same mark with a
+chance of 1 in 131,071; nobody can choose a name for its mark, as nobody knows the secret.
+
+36 bits are enough for 100 new producers a second, for 21 years. All 53 bits fit into a floating-point number, as which
+some languages read them. An id without a mark was given out before there were permissions, and is accepted.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Awaitable, Callable
+from functools import lru_cache
+
+from raftmq.common.auth.callers import Caller
+from raftmq.errors import ClusterTooOld, NotReady, PermissionDenied
+
+NUMBER_BITS = 36
+MARK_BITS = 17
+TIMEOUT_MS = 10_000
+MARKS_MAX = 10_000
+"""That are remembered."""
+
+
+class ProducerOwners:
+    def __init__(self, secret: Callable[[], bytes], ensure_secret: Callable[[int], Awaitable[None]]) -> None:
+        """``secret``: the cluster's, which never changes; empty while there is none, or it is not known here."""
+        self._secret = secret
+        self._ensure_secret = ensure_secret
+        self._mark = lru_cache(MARKS_MAX)(self._make_mark)
+
+    async def own(self, caller: Caller, first: int) -> int:
+        """The first of some ids in a row, as those of `caller`. In a cluster that is too old for a secret they get no
+        mark. Raises as ``Controller.ensure_secret``."""
+        if not self._secret():
+            try:
+                await self._ensure_secret(TIMEOUT_MS)
+            except ClusterTooOld:
+                return first
+        return self._mark(caller.name) << NUMBER_BITS | first
+
+    def check(self, caller: Caller, producer_id: int, field: str) -> None:
+        """Raises PermissionDenied if the id belongs to another user, and NotReady where this node cannot tell yet."""
+        if mark := producer_id >> NUMBER_BITS:
+            if not self._secret():
+                raise NotReady("this node has yet to learn from the controller whose producer ids there are")
+            if mark != self._mark(caller.name):
+                raise PermissionDenied(f"producer id {producer_id} is not one of {caller}", field=field)
+
+    def _make_mark(self, name: str) -> int:
+        digest = hmac.digest(self._secret(), b"producer ids " + name.encode(), "sha256")
+        return int.from_bytes(digest[:8], "big") % ((1 << MARK_BITS) - 1) + 1

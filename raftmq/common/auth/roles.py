@@ -1,0 +1,64 @@
+"""Roles: ready-made rules for what most users are there for. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from enum import Enum
+
+from raftmq.common.auth.rules import ALL_OPERATIONS, ANY_NAME, Operation, Resource, Rule
+
+READ, WRITE, CREATE, ALTER, _, DESCRIBE = map(int, Operation)
+
+
+class Role(Enum):
+    ADMINISTRATOR = "administrator"
+    """May do everything, also change users and rules."""
+    OPERATOR = "operator"
+    """Looks after nodes, topics, groups and quotas. Reads and writes no records, and deletes nothing."""
+    PRODUCER = "producer"
+    """Writes to the topics and exchanges that are named."""
+    CONSUMER = "consumer"
+    """Reads the topics that are named, alone and in the groups that are named."""
+    MONITORING = "monitoring"
+    """Sees everything but records, and changes nothing. For metrics, too."""
+
+
+_EVERYWHERE = {
+    Role.ADMINISTRATOR: dict.fromkeys(Resource, ALL_OPERATIONS),
+    Role.OPERATOR: {
+        Resource.TOPIC: CREATE | ALTER | DESCRIBE,
+        Resource.GROUP: ALTER | DESCRIBE,
+        Resource.EXCHANGE: DESCRIBE,
+        Resource.CLUSTER: ALTER | DESCRIBE,
+    },
+    Role.MONITORING: dict.fromkeys(Resource, DESCRIBE),
+}
+_NAMED = {
+    Role.PRODUCER: {Resource.TOPIC: WRITE, Resource.EXCHANGE: WRITE},
+    Role.CONSUMER: {Resource.TOPIC: READ, Resource.GROUP: READ},
+}
+
+
+def rules_of(
+    role: Role, user: str, topics: Sequence[str] = (), groups: Sequence[str] = (), exchanges: Sequence[str] = ()
+) -> list[Rule]:
+    """The rules that make `user` a `role`. Names may be prefixes ("orders.*") and "*". Raises ValueError where a role
+    that is about names has none, or any other has some, or one of another kind."""
+    given = {Resource.TOPIC: topics, Resource.GROUP: groups, Resource.EXCHANGE: exchanges}
+    named = [resource for resource, names in given.items() if names]
+    if role in _EVERYWHERE:
+        if named:
+            raise ValueError(f"the role {role.value} is for all topics, groups and exchanges: it takes no names")
+        return [Rule(user, resource, ANY_NAME, allow) for resource, allow in _EVERYWHERE[role].items()]
+    allowed = _NAMED[role]
+    if not named:
+        raise ValueError(f"the role {role.value} needs names: {' or '.join(_plural(resource) for resource in allowed)}")
+    if others := [_plural(resource) for resource in named if resource not in allowed]:
+        raise ValueError(f"the role {role.value} has nothing to do with {' or '.join(others)}")
+    return [
+        Rule(user, resource, name, allowed[resource]) for resource in named for name in dict.fromkeys(given[resource])
+    ]
+
+
+def _plural(resource: Resource) -> str:
+    return f"{resource.name.lower()}s"

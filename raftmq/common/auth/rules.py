@@ -1,0 +1,205 @@
+"""Rules: what a user may and may not do with topics, groups, exchanges and the cluster. Pure.
+
+A rule is about one user (or all, "*") and one name, a prefix ("orders.*") or all names ("*"). What any rule denies is
+denied; what no rule allows is not allowed. Any right on a thing includes describing it.
+
+    who      resource  name        allow         deny
+    billing  topic     invoices.*  read, write
+    *        topic     public.*    read
+    billing  topic     invoices.x                write
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import field
+from enum import IntEnum, IntFlag
+from functools import reduce
+from itertools import chain
+from types import MappingProxyType
+from typing import TypeVar, cast
+
+from raftmq.common.frozen import frozen
+from raftmq.errors import InvalidArgument
+from raftmq.v1 import rules_pb2
+
+KeyT = TypeVar("KeyT")
+ValueT = TypeVar("ValueT")
+
+EVERYONE = "*"
+ANY_NAME = "*"
+NAME_MAX = 249
+"""Characters of the name of a topic, a group or an exchange."""
+_OWN_TOPIC, _OWN = "__groups", "__raftmq"
+
+
+def is_own(name: str) -> bool:
+    """Whether `name` is kept for what raftmq makes for itself. Rules do not apply to such topics. Others may begin with
+    "__", too, as those of programs written for Kafka do."""
+    return name == _OWN_TOPIC or name.startswith(_OWN)
+
+
+def is_group_name(name: str) -> bool:
+    """Whether a consumer group may have this name. Kafka's clients call theirs as they like: "team/billing", "daily
+    report". Left out are line breaks and what else cannot be seen, and "*", by which rules mean any ending."""
+    return 0 < len(name) <= NAME_MAX and name.isprintable() and ANY_NAME not in name
+
+
+class Operation(IntFlag):
+    """The numbers are on disk: never change or reuse a number."""
+
+    READ = 1
+    WRITE = 2
+    CREATE = 4
+    ALTER = 8
+    DELETE = 16
+    DESCRIBE = 32
+
+
+ALL_OPERATIONS = int(reduce(Operation.__or__, Operation))
+
+
+class Resource(IntEnum):
+    """The numbers are on disk: never change or reuse a number."""
+
+    TOPIC = 1
+    GROUP = 2
+    """Consumer groups, and queue groups of all topics."""
+    EXCHANGE = 3
+    CLUSTER = 4
+    """Everything else. It has no name: rules say "*"."""
+
+
+@frozen
+class Rule:
+    """There is one rule at most for each user, resource and name."""
+
+    user: str
+    resource: Resource
+    name: str
+    allow: int = 0
+    """Operations, added up; so in `deny`."""
+    deny: int = 0
+
+    @property
+    def key(self) -> tuple[str, Resource, str]:
+        return self.user, self.resource, self.name
+
+
+Key = tuple[Resource, str]
+
+
+@frozen
+class UserRules:
+    by_name: Mapping[Key, Rule] = field(default_factory=lambda: MappingProxyType({}))
+    prefix_lengths: frozenset[int] = field(default=frozenset(), compare=False)
+    """The prefix lengths that a lookup tries. It may include those of deleted rules, so equality ignores it."""
+
+    def matching(self, resource: Resource, name: str) -> Iterator[Rule]:
+        if rule := self.by_name.get((resource, name)):
+            yield rule
+        for length in self.prefix_lengths:
+            if length <= len(name) and (rule := self.by_name.get((resource, name[:length] + "*"))):
+                yield rule
+
+
+Rules = Mapping[str, UserRules]
+"""By user."""
+
+
+def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
+    """`rules`, of which each of `changed` replaces the one for the same user, resource and name. One that neither
+    allows nor denies is gone."""
+    by_user: dict[str, dict[Key, Rule]] = {}
+    lengths: dict[str, set[int]] = {}
+    for rule in changed:
+        if rule.user not in by_user:
+            known = rules.get(rule.user)
+            by_user[rule.user] = {} if known is None else copied(known.by_name)
+            lengths[rule.user] = set(() if known is None else known.prefix_lengths)
+        if rule.name.endswith("*"):
+            lengths[rule.user].add(len(rule.name) - 1)
+        if rule.allow | rule.deny:
+            by_user[rule.user][rule.resource, rule.name] = rule
+        else:
+            by_user[rule.user].pop((rule.resource, rule.name), None)
+    after = copied(rules)
+    for user, by_name in by_user.items():
+        after[user] = UserRules(MappingProxyType(by_name), frozenset(lengths[user]))
+        if not by_name:
+            del after[user]
+    return MappingProxyType(after)
+
+
+def copied(mapping: Mapping[KeyT, ValueT]) -> dict[KeyT, ValueT]:
+    """Return a mutable copy of `mapping`. The copy must be fast, because each event copies the mappings that it
+    changes. ``dict(mapping)`` reads a proxy key by key, and takes thirty times as long."""
+    return cast("dict[KeyT, ValueT]", mapping) | {}
+
+
+def all_rules(rules: Rules) -> list[Rule]:
+    """Sorted by user, resource and name."""
+    found = chain.from_iterable(its_rules.by_name.values() for its_rules in rules.values())
+    return sorted(found, key=lambda rule: rule.key)
+
+
+def rights(rules: Rules, user: str, resource: Resource, name: str) -> int:
+    """The operations that `user` may do, added up. How long it takes depends on the different lengths of prefixes, and
+    not on how many rules there are."""
+    allowed = denied = 0
+    for who in (user, EVERYONE):
+        if (found := rules.get(who)) is not None:
+            for rule in found.matching(resource, name):
+                allowed |= rule.allow
+                denied |= rule.deny
+    remaining = allowed & ~denied
+    return remaining | (Operation.DESCRIBE.value & ~denied) if remaining else 0
+
+
+def is_denied(rules: Rules, user: str, resource: Resource, name: str, operation: int) -> bool:
+    """Whether a rule says so. What no rule allows is not allowed either, and nobody has decided that."""
+    found = (rules[who] for who in (user, EVERYONE) if who in rules)
+    return any(rule.deny & operation for one in found for rule in one.matching(resource, name))
+
+
+def names(operations: int) -> list[str]:
+    """`operations` as words, in their order."""
+    return [operation.name.lower() for operation in Operation if operation & operations and operation.name]
+
+
+# -- as messages of the API, for nodes and clients ---------------------------------------------------------------------
+
+
+def rule_from_proto(rule: rules_pb2.AccessRule, field: str) -> Rule:
+    """Raises InvalidArgument for what is not known here. Names are not checked."""
+    try:
+        resource = Resource(rule.resource)
+    except ValueError:
+        raise InvalidArgument(f"resource {rule.resource} is not known here", field=f"{field}.resource") from None
+    allow, deny = _operations(rule.allow, f"{field}.allow"), _operations(rule.deny, f"{field}.deny")
+    return Rule(rule.user, resource, rule.name, allow, deny)
+
+
+def _operations(numbers: Iterable[int], field: str) -> int:
+    """In the API an operation is a number, and in the log a bit: the first operation is the lowest bit."""
+    found = 0
+    for number in numbers:
+        if not 1 <= number <= len(Operation):
+            raise InvalidArgument(f"operation {number} is not known here", field=field)
+        found |= 1 << (number - 1)
+    return found
+
+
+def rule_to_proto(rule: Rule) -> rules_pb2.AccessRule:
+    return rules_pb2.AccessRule(
+        user=rule.user,
+        resource=rules_pb2.ResourceKind.ValueType(rule.resource),
+        name=rule.name,
+        allow=_numbers(rule.allow),
+        deny=_numbers(rule.deny),
+    )
+
+
+def _numbers(operations: int) -> list[rules_pb2.AccessOperation.ValueType]:
+    bits = (int(operation) for operation in Operation)
+    return [rules_pb2.AccessOperation.ValueType(bit.bit_length()) for bit in bits if operations & bit]

@@ -1,0 +1,214 @@
+"""SCRAM-SHA-256 and SCRAM-SHA-512 (RFC 5802, RFC 7677): a login in which the password never leaves the client.
+
+    client ── first ─────> server      the user's name and a random nonce
+           <── challenge ─             the nonce with a random part of the server's, the user's salt, the iterations
+           ── proof ─────>             shows that the client knows the password
+           <── signature ─             shows that the server knows the verifier, and is no impostor
+
+What a cluster keeps of a password is a verifier for each mechanism, with the fields that Kafka keeps. As in Kafka, a
+password counts by its UTF-8 bytes as they are, without the normalisation (SASLprep) that the RFC asks for. No IO.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import hashlib
+import hmac
+import re
+import secrets
+from collections.abc import Mapping
+from dataclasses import field
+
+from raftmq.common.frozen import frozen
+
+MECHANISMS: Mapping[str, str] = {"SCRAM-SHA-256": "sha256", "SCRAM-SHA-512": "sha512"}
+"""Each mechanism with its hash, in the order in which verifiers are made."""
+ITERATIONS = 16_384
+"""For new verifiers. All have the same number, which an unknown user's challenge has, too."""
+ITERATIONS_MIN, ITERATIONS_MAX = 4_096, 1_000_000
+"""A client refuses fewer, as a false server could ask for a cheap proof and guess the password from it. More would keep
+the client busy for minutes."""
+SALT_BYTES = 16
+MESSAGE_BYTES_MAX = 4_096
+
+_NO_BINDING = re.compile(rb"([ny]),(?:a=([^,]*))?,")
+"""The header of a client's first message. ``p=`` would bind the login to the TLS connection, which no verifier here
+offers."""
+
+
+class ScramError(Exception):
+    """A message is not what the mechanism expects here, or its proof or signature is wrong."""
+
+
+@frozen
+class Verifier:
+    """What a server keeps of a password, for one mechanism. A thief of it can try passwords at leisure and pose as the
+    server, so its ``repr`` shows no secret."""
+
+    mechanism: str
+    salt: bytes = field(repr=False)
+    iterations: int
+    stored_key: bytes = field(repr=False)
+    server_key: bytes = field(repr=False)
+
+
+def make_verifier(mechanism: str, password: str, salt: bytes = b"", iterations: int = ITERATIONS) -> Verifier:
+    """Takes some milliseconds, by design. `salt`: empty for a random one."""
+    salt = salt or secrets.token_bytes(SALT_BYTES)
+    client_key, server_key = _keys(mechanism, password, salt, iterations)
+    return Verifier(mechanism, salt, iterations, _hash(mechanism, client_key), server_key)
+
+
+def make_verifiers(password: str) -> tuple[Verifier, ...]:
+    """A verifier for each mechanism: one cannot be made from another."""
+    return tuple(make_verifier(mechanism, password) for mechanism in MECHANISMS)
+
+
+def matches(verifier: Verifier, password: str) -> bool:
+    """Whether the verifier is that of `password`. Takes some milliseconds, by design."""
+    client_key, _ = _keys(verifier.mechanism, password, verifier.salt, verifier.iterations)
+    return hmac.compare_digest(_hash(verifier.mechanism, client_key), verifier.stored_key)
+
+
+def decoy(mechanism: str, user: str, secret: bytes) -> Verifier:
+    """The verifier for a user that does not exist. Its salt is always the same for a name, as a real one is, and no
+    password fits it. `secret`: known to the servers alone."""
+    salt = hmac.digest(secret, b"scram salt " + mechanism.encode() + b" " + user.encode(), "sha256")[:SALT_BYTES]
+    size = hashlib.new(MECHANISMS[mechanism]).digest_size
+    return Verifier(mechanism, salt, ITERATIONS, secrets.token_bytes(size), secrets.token_bytes(size))
+
+
+class ClientExchange:
+    def __init__(self, mechanism: str, user: str, password: str, nonce: str = "") -> None:
+        """`nonce`: empty for a random one."""
+        self._mechanism = mechanism
+        self._password = password
+        self._nonce = (nonce or secrets.token_urlsafe(24)).encode()
+        self._bare = b"n=" + _escaped(user) + b",r=" + self._nonce
+        self._signature = b""
+
+    def first(self) -> bytes:
+        return b"n,," + self._bare
+
+    def proof(self, challenge: bytes) -> bytes:
+        """The answer to the server's challenge. Takes some milliseconds, by design. Raises ScramError."""
+        found = _attributes(challenge, "rsi")
+        nonce, salt, iterations = found["r"], _decoded(found["s"]), int(found["i"]) if found["i"].isdigit() else 0
+        if not nonce.startswith(self._nonce) or len(nonce) == len(self._nonce):
+            raise ScramError("the server has not answered this login: its nonce is another one")
+        if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
+            raise ScramError(f"the server asks for {iterations} iterations, not {ITERATIONS_MIN} to {ITERATIONS_MAX}")
+        last = b"c=biws,r=" + nonce
+        said = b",".join((self._bare, challenge, last))
+        client_key, server_key = _keys(self._mechanism, self._password, salt, iterations)
+        signature = _mac(self._mechanism, _hash(self._mechanism, client_key), said)
+        self._signature = _mac(self._mechanism, server_key, said)
+        return last + b",p=" + base64.b64encode(_xor(client_key, signature))
+
+    def finish(self, signature: bytes) -> None:
+        """Raises ScramError if the server does not know the verifier: then it is not the server of this user."""
+        given = _decoded(_attributes(signature, "v")["v"])
+        if not self._signature or not hmac.compare_digest(given, self._signature):
+            raise ScramError("the server does not know this user's password: it is not the server that it seems to be")
+
+
+class ServerExchange:
+    """The server's side of one login, from the client's first message on."""
+
+    def __init__(self, mechanism: str, first: bytes) -> None:
+        """`mechanism`: one of MECHANISMS. Raises ScramError if `first` is no first message."""
+        header = _NO_BINDING.match(first[:MESSAGE_BYTES_MAX])
+        if header is None:
+            raise ScramError("the first message has to begin with 'n,,': there is no channel binding")
+        self._mechanism = mechanism
+        self._header = header[0]
+        self._bare = first[header.end() :]
+        found = _attributes(self._bare, "nr")
+        self.user = _unescaped(found["n"])
+        if header[2] and _unescaped(header[2]) != self.user:
+            raise ScramError("nobody can sign in as another user")
+        self._nonce = self._clients_nonce = found["r"]
+        self._challenge = b""
+        self._verifier: Verifier | None = None
+
+    def challenge(self, verifier: Verifier, nonce: str = "") -> bytes:
+        """`nonce`: the server's part, empty for a random one."""
+        assert verifier.mechanism == self._mechanism, "a verifier serves one mechanism"
+        self._verifier = verifier
+        self._nonce += (nonce or secrets.token_urlsafe(24)).encode()
+        salt, iterations = base64.b64encode(verifier.salt), str(verifier.iterations).encode()
+        self._challenge = b"r=" + self._nonce + b",s=" + salt + b",i=" + iterations
+        return self._challenge
+
+    def finish(self, proof: bytes) -> bytes | None:
+        """The server's signature, or None if the password is wrong. Costs microseconds: failures have to be limited by
+        the caller. Raises ScramError if the message is malformed."""
+        verifier = self._verifier
+        assert verifier is not None, "the challenge comes first"
+        found = _attributes(proof, "crp")
+        # librdkafka before 2.6.1 puts its own part before the nonce once more. The node's part is there all the same.
+        if found["r"] not in (self._nonce, self._clients_nonce + self._nonce) or _decoded(found["c"]) != self._header:
+            raise ScramError("the proof belongs to another login")
+        last = proof.rpartition(b",p=")[0]
+        said = b",".join((self._bare, self._challenge, last))
+        signature = _mac(self._mechanism, verifier.stored_key, said)
+        given = _decoded(found["p"])
+        if len(given) != len(signature):
+            return None
+        if not hmac.compare_digest(_hash(self._mechanism, _xor(given, signature)), verifier.stored_key):
+            return None
+        return b"v=" + base64.b64encode(_mac(self._mechanism, verifier.server_key, said))
+
+
+def _keys(mechanism: str, password: str, salt: bytes, iterations: int) -> tuple[bytes, bytes]:
+    """The client key and the server key."""
+    salted = hashlib.pbkdf2_hmac(MECHANISMS[mechanism], password.encode(), salt, iterations)
+    return _mac(mechanism, salted, b"Client Key"), _mac(mechanism, salted, b"Server Key")
+
+
+def _mac(mechanism: str, key: bytes, text: bytes) -> bytes:
+    return hmac.digest(key, text, MECHANISMS[mechanism])
+
+
+def _hash(mechanism: str, text: bytes) -> bytes:
+    return hashlib.new(MECHANISMS[mechanism], text).digest()
+
+
+def _xor(left: bytes, right: bytes) -> bytes:
+    return bytes(a ^ b for a, b in zip(left, right, strict=True))
+
+
+def _attributes(message: bytes, names: str) -> dict[str, bytes]:
+    """The values of the attributes `names`, with which `message` begins, in this order. More may follow, but for ``m``,
+    which stands for an extension that must be understood. Raises ScramError."""
+    if len(message) > MESSAGE_BYTES_MAX:
+        raise ScramError(f"a message of SCRAM has at most {MESSAGE_BYTES_MAX} bytes")
+    parts = message.split(b",")
+    found: dict[str, bytes] = {}
+    for name, part in zip(names, [*parts, *[b""] * len(names)], strict=False):
+        if not part.startswith(name.encode() + b"=") or len(part) < 3:
+            raise ScramError(f"a message of SCRAM lacks its attribute '{name}'")
+        found[name] = part[2:]
+    return found
+
+
+def _decoded(text: bytes) -> bytes:
+    try:
+        return base64.b64decode(text, validate=True)
+    except binascii.Error:
+        raise ScramError("a message of SCRAM has an attribute that is not in base64") from None
+
+
+def _escaped(name: str) -> bytes:
+    return name.replace("=", "=3D").replace(",", "=2C").encode()
+
+
+def _unescaped(name: bytes) -> str:
+    try:
+        text = name.decode()
+    except UnicodeDecodeError:
+        raise ScramError("the user's name is not in UTF-8") from None
+    if re.search("=(?!2C|3D)", text):
+        raise ScramError("in the user's name stands '=' for something else than ',' and '='")
+    return text.replace("=2C", ",").replace("=3D", "=")

@@ -1,0 +1,82 @@
+"""Session tokens: who signed in, until when, and a signature by which every node of the cluster believes it.
+
+    rmq1.BASE64URL(signature, kind, version, expiry, name)
+
+The key of the signature comes from the cluster's secret, which all nodes have. So a client signs in once, at any node,
+and no node keeps a table of sessions that would be lost by its restart. A session ends at its expiry, and earlier when
+its user is deleted or gets another password: either changes the user's version. A logout ends it, too: the metadata
+lists such sessions until they would have expired. No IO.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import hmac
+import struct
+from enum import IntEnum
+
+from raftmq.common.frozen import frozen
+
+PREFIX = "rmq1."
+BY_CERTIFICATE = "CERTIFICATE"
+"""The mechanism of a login by ``assertions``, beside those of ``scram``."""
+LIFETIME_S = 12 * 3600
+"""The password's user is asked for it again after so long. Clients sign in anew before that, on their own."""
+PROVEN_S = 120
+"""For so long after its login a session shows that its user knows the password. Later somebody may have copied it."""
+COOKIE_LIFETIME_S = LIFETIME_S - PROVEN_S
+"""That of a session in a browser, which never shows it: machines are shared, and pages are left open."""
+_SIGNATURE_BYTES = 32
+_HEAD = struct.Struct(">BQQ")
+"""Kind, version and expiry."""
+
+
+class SessionKind(IntEnum):
+    """How the caller showed who it is. The numbers stand in tokens: never change or reuse a number."""
+
+    PASSWORD = 1
+    CERTIFICATE = 2
+    """By a client certificate, outside the TLS handshake: the name need not be that of a user in the metadata."""
+
+
+@frozen
+class Session:
+    kind: SessionKind
+    name: str
+    version: int
+    """That of the user when it signed in. 0 with CERTIFICATE."""
+    expires_s: int
+    """Seconds since 1970. It also says which session of its user this is."""
+
+    @property
+    def proven_until_s(self) -> int:
+        return self.expires_s - COOKIE_LIFETIME_S
+
+
+class SessionSigner:
+    def __init__(self, secret: bytes, cluster_id: str) -> None:
+        """`secret`: the cluster's. A cluster that was restored from a backup has the same secret, and an id of its
+        own."""
+        assert secret, "a signature without a secret proves nothing"
+        self._key = hmac.digest(secret, b"session " + cluster_id.encode(), "sha256")
+
+    def sign(self, session: Session) -> str:
+        content = _HEAD.pack(session.kind, session.version, session.expires_s) + session.name.encode()
+        return PREFIX + base64.urlsafe_b64encode(self._signature(content) + content).decode().rstrip("=")
+
+    def read(self, token: str) -> Session | None:
+        """The session that a token stands for, expired or not; None if no node of this cluster has signed it."""
+        text = token.removeprefix(PREFIX)
+        try:
+            data = base64.b64decode(text + "=" * (-len(text) % 4), altchars=b"-_", validate=True)
+        except (binascii.Error, ValueError):
+            return None
+        signature, content = data[:_SIGNATURE_BYTES], data[_SIGNATURE_BYTES:]
+        if len(content) <= _HEAD.size or not hmac.compare_digest(signature, self._signature(content)):
+            return None
+        kind, version, expires_s = _HEAD.unpack_from(content)
+        return Session(SessionKind(kind), content[_HEAD.size :].decode(), version, expires_s)
+
+    def _signature(self, content: bytes) -> bytes:
+        return hmac.digest(self._key, content, "sha256")

@@ -1,0 +1,278 @@
+"""JSON web tokens (RFC 7519) of issuers that the configuration names: who a caller is, as another system says.
+
+A token counts if its signature fits a key of its issuer, if it is meant for this audience, and before its expiry, which
+it must have. Algorithms are fixed by the kind of the key, never by the token. Keys stand in a file (PEM, or a JSON web
+key set) or behind an https address. They are read again every few minutes, and sooner for a key that is not known yet;
+while that fails, the last good keys stay in use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import structlog
+
+from raftmq.common.frozen import frozen
+from raftmq.errors import Unauthenticated, Unavailable
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
+
+KEYS_BYTES_MAX = 1024 * 1024
+KEYS_MAX = 100
+FETCH_TIMEOUT_S = 10.0
+KEEP_S = 300.0
+"""After so long, keys are read again when a token needs them."""
+RETRY_S = 10.0
+"""Between two attempts, whatever tokens say: a stranger must not make a node ask the issuer all the time."""
+CLOCK_SKEW_S = 60
+"""An issuer's clock may differ by so much."""
+TOKEN_BYTES_MAX = 8 * 1024
+USABLE = "RSA of 2048 bits or more, ECDSA with P-256, P-384 or P-521, or Ed25519"
+"""Keys whose signatures count."""
+_ED25519 = ("EdDSA", "Ed25519")
+"""The old name comes first: nodes and clients of earlier releases know no other."""
+
+_log = structlog.get_logger(__name__)
+
+
+@frozen
+class Issuer:
+    """Whose tokens count, and for whom they have to be meant."""
+
+    issuer: str
+    """The claim ``iss``, character by character."""
+    audience: str
+    """One of the claim ``aud``."""
+    keys: str | Path
+    """A file, or an https address."""
+    claim: str = "sub"
+    """The claim that is the caller's name."""
+
+
+@frozen
+class Identity:
+    name: str
+    expires_s: int
+    """Seconds since 1970."""
+
+
+@frozen
+class _Key:
+    id: str
+    """The token's ``kid`` has to be the same. Empty: the key has none, and is tried for every token."""
+    key: Any
+    """Of a class of ``cryptography``, as ``algorithms_of`` takes it."""
+    algorithms: Sequence[str]
+
+
+@dataclass(slots=True)
+class _Keys:
+    found: tuple[_Key, ...] = ()
+    read_at: float = -KEEP_S
+    tried_at: float = -RETRY_S
+    problem: str = ""
+    reading: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    def of(self, key_id: str) -> list[_Key]:
+        return [key for key in self.found if not key_id or not key.id or key.id == key_id]
+
+
+class TokenVerifier:
+    """Checks tokens of all configured issuers. Lives on one event loop; files and addresses are read in threads."""
+
+    def __init__(self, issuers: Iterable[Issuer], clock: Callable[[], float] = time.monotonic) -> None:
+        self._issuers = {issuer.issuer: issuer for issuer in issuers}
+        self._keys = {name: _Keys() for name in self._issuers}
+        self._clock = clock
+
+    async def verify(self, token: str) -> Identity:
+        """Raises Unauthenticated, whose text says what is wrong with the token, and Unavailable if the issuer's keys
+        have never been read."""
+        import jwt  # slow to import, and needed only where issuers are configured
+
+        if len(token) > TOKEN_BYTES_MAX:
+            raise Unauthenticated(f"the token has more than {TOKEN_BYTES_MAX} bytes")
+        try:
+            header = jwt.get_unverified_header(token)
+            named = jwt.decode(token, options={"verify_signature": False}).get("iss")
+        except (jwt.PyJWTError, RecursionError):
+            raise Unauthenticated("the token is neither a session of this cluster nor a JSON web token") from None
+        issuer = self._issuers.get(named) if isinstance(named, str) else None
+        if issuer is None:
+            raise Unauthenticated("the token's issuer is not one that this cluster accepts")
+        keys = await self._fitting(issuer, str(header.get("kid", "")))
+        return _checked(token, issuer, [key for key in keys if header.get("alg") in key.algorithms])
+
+    async def _fitting(self, issuer: Issuer, key_id: str) -> list[_Key]:
+        keys = self._keys[issuer.issuer]
+        if not keys.of(key_id) or (self._clock() - keys.read_at > KEEP_S and not keys.reading.locked()):
+            await self._read_again(issuer, keys)
+        if not keys.found:
+            raise Unavailable(f"the keys of the token's issuer cannot be read: {keys.problem}")
+        return keys.of(key_id)
+
+    async def _read_again(self, issuer: Issuer, keys: _Keys) -> None:
+        async with keys.reading:  # several tokens may wait for the same keys
+            if self._clock() - keys.tried_at < RETRY_S:
+                return
+            keys.tried_at = self._clock()
+            try:
+                keys.found = await asyncio.to_thread(read_keys, issuer.keys)
+            except (OSError, ValueError) as error:
+                keys.problem = str(error)
+                _log.warning("keys of an issuer cannot be read", issuer=issuer.issuer, reason=keys.problem)
+            else:
+                keys.read_at, keys.problem = keys.tried_at, ""
+
+
+def _checked(token: str, issuer: Issuer, keys: Iterable[_Key]) -> Identity:
+    import jwt
+
+    needed = ("exp", "iss", "aud", issuer.claim)
+    for key in keys:
+        try:
+            claims = claims_of(token, key.key, key.algorithms, issuer.audience, needed, issuer=issuer.issuer)
+        except jwt.InvalidSignatureError:
+            continue
+        except jwt.ExpiredSignatureError:
+            raise Unauthenticated("the token has expired: get a new one from its issuer") from None
+        except jwt.InvalidAudienceError:
+            raise Unauthenticated("the token is meant for another audience than this cluster") from None
+        except jwt.PyJWTError as error:
+            raise Unauthenticated(f"the token cannot be used: {error}") from None
+        name = claims[issuer.claim]
+        if not isinstance(name, str) or not name:
+            raise Unauthenticated(f"the token's claim '{issuer.claim}' is no name")
+        return Identity(name, int(claims["exp"]))
+    raise Unauthenticated("the token is not signed by a key of its issuer")
+
+
+def claims_of(
+    token: str | bytes, key: Any, algorithms: Sequence[str], audience: str, needed: Sequence[str], **expected: str
+) -> dict[str, Any]:
+    """What a token says that `key` has signed for `audience`, and that holds now. `needed`: claims that it must have;
+    `expected`: values of some. Raises PyJWTError."""
+    import jwt
+
+    _teach_new_names()
+    # `nbf` says from when on a token counts; `iat` only tells when it was made (RFC 7519, section 4.1).
+    found: dict[str, Any] = jwt.decode(
+        token, key, algorithms=list(algorithms), audience=audience, leeway=CLOCK_SKEW_S,
+        options={"require": list(needed), "verify_iat": False}, **expected,  # type: ignore[arg-type]
+    )  # fmt: skip
+    return found
+
+
+@cache
+def _teach_new_names() -> None:
+    """PyJWT knows signatures by Ed25519 by the name that RFC 9864 has replaced."""
+    import jwt
+    from jwt.algorithms import OKPAlgorithm
+
+    with suppress(ValueError):  # a newer release knows both
+        jwt.register_algorithm("Ed25519", OKPAlgorithm())
+
+
+def read_keys(source: str | Path) -> tuple[_Key, ...]:
+    """The keys in a file or at an https address. Blocks. Raises OSError and ValueError."""
+    if isinstance(source, str):
+        data = _fetch(source)
+    else:
+        with source.open("rb") as file:
+            data = file.read(KEYS_BYTES_MAX + 1)
+    if len(data) > KEYS_BYTES_MAX:
+        raise ValueError(f"{source} has more than {KEYS_BYTES_MAX} bytes: it holds no keys")
+    found = _of_pem(data) if data.lstrip().startswith(b"-----BEGIN") else _of_key_set(data)
+    if not found:
+        raise ValueError(f"{source} holds no public key that can be used: {USABLE}")
+    return tuple(found[:KEYS_MAX])
+
+
+def _fetch(address: str) -> bytes:
+    import urllib.error
+    import urllib.request
+
+    class NoRedirect(urllib.request.HTTPRedirectHandler):
+        """An address that sends on to another is refused: the configuration names who is trusted."""
+
+        def redirect_request(self, *_: Any, **__: Any) -> None:
+            return None
+
+    if not address.startswith("https://"):
+        raise ValueError("keys are fetched from https addresses only: anyone on the way could replace them")
+    try:
+        with urllib.request.build_opener(NoRedirect).open(address, timeout=FETCH_TIMEOUT_S) as answer:
+            data: bytes = answer.read(KEYS_BYTES_MAX + 1)
+            return data
+    except urllib.error.HTTPError as error:
+        error.close()
+        hint = " (the node shows no login there: docs/security.md says what to do)" if error.code in (401, 403) else ""
+        raise OSError(f"{address} answers with status {error.code}{hint}") from None
+
+
+def _of_pem(data: bytes) -> list[_Key]:
+    """Public keys and certificates, one after the other."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.serialization import load_pem_public_key
+
+    from raftmq.common.tls.pem import blocks
+
+    found = []
+    for label, pem in blocks(data):
+        if label == "CERTIFICATE":
+            key: PublicKeyTypes = x509.load_pem_x509_certificate(pem).public_key()
+        elif label in ("PUBLIC KEY", "RSA PUBLIC KEY"):
+            key = load_pem_public_key(pem)
+        else:
+            raise ValueError(f"a key file holds public keys and certificates, not '{label}'")
+        found.append(_Key("", key, algorithms_of(key)))
+    return [key for key in found if key.algorithms]
+
+
+def _of_key_set(data: bytes) -> list[_Key]:
+    """A JSON web key set (RFC 7517). Keys that this version cannot use are left out."""
+    import jwt
+
+    content = json.loads(data)
+    listed = content.get("keys") if isinstance(content, dict) else None
+    if not isinstance(listed, list):
+        raise ValueError("there is no PEM, and no JSON web key set with its list 'keys'")
+    found = []
+    for item in listed:
+        if not isinstance(item, dict) or item.get("kty") not in ("RSA", "EC", "OKP") or item.get("use") == "enc":
+            continue
+        try:
+            key = jwt.PyJWK({name: value for name, value in item.items() if name != "alg"}).key
+        except jwt.PyJWTError:
+            continue
+        algorithms = algorithms_of(key)
+        if named := item.get("alg"):
+            same = _ED25519 if named in _ED25519 else (named,)
+            algorithms = tuple(name for name in algorithms if name in same)
+        found.append(_Key(str(item.get("kid", "")), key, algorithms))
+    return [key for key in found if key.algorithms]
+
+
+def algorithms_of(key: PublicKeyTypes) -> tuple[str, ...]:
+    """The algorithms of signatures by this key; none for a private key or another kind."""
+    from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+
+    match key:
+        case rsa.RSAPublicKey() if key.key_size >= 2048:
+            return "RS256", "RS384", "RS512", "PS256", "PS384", "PS512"
+        case ec.EllipticCurvePublicKey():
+            fitting = {"secp256r1": "ES256", "secp384r1": "ES384", "secp521r1": "ES512"}.get(key.curve.name)
+            return () if fitting is None else (fitting,)
+        case ed25519.Ed25519PublicKey():
+            return _ED25519
+        case _:
+            return ()

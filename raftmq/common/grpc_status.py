@@ -1,0 +1,258 @@
+"""Errors on the wire: a `RaftmqError` as a ``google.rpc.Status`` with trailers, and back. Used by nodes and clients.
+
+A status of raftmq's own always carries::
+
+    grpc-status-details-bin   google.rpc.Status with ErrorInfo{reason, domain "raftmq", metadata}, ErrorDetail, and
+                              RetryInfo where a time to wait is known, QuotaFailure with QUOTA_EXCEEDED
+    raftmq-reason             the same reason
+    raftmq-outcome            NOT_APPLIED, UNKNOWN or APPLIED
+    raftmq-field              path of the refused field; absent where no field is to blame
+    raftmq-retriable          "true" where the same request may succeed later, else "false"
+    raftmq-retry-after-ms     how long to wait before that; absent where no time is known
+    raftmq-metadata-NAME      a pair of the metadata, such as next_offset, where it is short printable ASCII
+
+The plain trailers are for languages where google.rpc.Status is not at hand.
+
+A status without ``raftmq-reason`` comes from the transport: its error is chosen by the code alone and its outcome is
+UNKNOWN. Nothing here imports grpc, so that codes are plain names ("UNAVAILABLE").
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.message import DecodeError
+from google.rpc import code_pb2, error_details_pb2, status_pb2
+
+from raftmq.common.frozen import frozen
+from raftmq.errors import (
+    AlreadyExists,
+    DataLoss,
+    DeadlineExceeded,
+    InvalidArgument,
+    MessageTooLarge,
+    NotFound,
+    OffsetOutOfRange,
+    Outcome,
+    Overloaded,
+    PermissionDenied,
+    PreconditionFailed,
+    QuotaExceeded,
+    RaftmqError,
+    Unauthenticated,
+    Unavailable,
+    Unimplemented,
+)
+from raftmq.v1 import types_pb2
+
+DOMAIN = "raftmq"
+DETAILS_TRAILER = "grpc-status-details-bin"
+REASON_TRAILER = "raftmq-reason"
+OUTCOME_TRAILER = "raftmq-outcome"
+FIELD_TRAILER = "raftmq-field"
+RETRIABLE_TRAILER = "raftmq-retriable"
+RETRY_AFTER_TRAILER = "raftmq-retry-after-ms"
+METADATA_TRAILER = "raftmq-metadata-"
+"""Prefix of the trailer for a pair of metadata; the name of the pair follows."""
+
+MAX_MESSAGE_BYTES = 512
+MAX_FIELD_BYTES = 256
+MAX_METADATA_PAIRS = 8
+MAX_METADATA_NAME_BYTES = 64
+MAX_METADATA_VALUE_BYTES = 256
+"""Longer texts are cut, so that all trailers together, encoded, stay below gRPC's 8 KiB."""
+
+_PLAIN_NAME = re.compile(r"[a-z0-9_]{1,32}")
+_PLAIN_VALUE = re.compile(r"[!-~]([ -~]{0,62}[!-~])?")
+"""A pair of metadata gets a trailer of its own if its name and value match these patterns. The trailer is whole or
+absent, because half a number is another number. A pair that is this short takes less room in the trailer and the
+details together than a long pair takes in the details alone."""
+
+_OUTCOME_TO_WIRE = {outcome: types_pb2.Outcome.Value(f"OUTCOME_{outcome.name}") for outcome in Outcome}
+_OUTCOME_FROM_WIRE = {number: outcome for outcome, number in _OUTCOME_TO_WIRE.items()}
+
+# What a status without raftmq's trailers means. INTERNAL, UNKNOWN and CANCELLED then come from the transport (a reset
+# stream, a crashed handler), not from raftmq, which always sends its trailers: a retry may help.
+_BY_CODE: dict[str, type[RaftmqError]] = {
+    "INVALID_ARGUMENT": InvalidArgument,
+    "NOT_FOUND": NotFound,
+    "ALREADY_EXISTS": AlreadyExists,
+    "UNAVAILABLE": Unavailable,
+    "CANCELLED": Unavailable,
+    "INTERNAL": Unavailable,
+    "UNKNOWN": Unavailable,
+    "FAILED_PRECONDITION": PreconditionFailed,
+    "ABORTED": PreconditionFailed,
+    "OUT_OF_RANGE": OffsetOutOfRange,
+    "RESOURCE_EXHAUSTED": Overloaded,
+    "DEADLINE_EXCEEDED": DeadlineExceeded,
+    "UNAUTHENTICATED": Unauthenticated,
+    "PERMISSION_DENIED": PermissionDenied,
+    "DATA_LOSS": DataLoss,
+    "UNIMPLEMENTED": Unimplemented,
+}
+
+Trailer = tuple[str, str | bytes]
+
+
+@frozen
+class WireStatus:
+    code: str
+    """Name of the gRPC status code."""
+    message: str
+    trailers: tuple[Trailer, ...]
+
+
+def encode(error: RaftmqError) -> WireStatus:
+    """Return the status that describes `error`. Texts that are too long are cut."""
+    message = _cut(str(error), MAX_MESSAGE_BYTES)  # with the field: most clients show their users nothing else
+    trailers: list[Trailer] = [
+        (REASON_TRAILER, error.reason),
+        (OUTCOME_TRAILER, error.outcome.value),
+        (RETRIABLE_TRAILER, "true" if error.retriable else "false"),
+        (DETAILS_TRAILER, _status_message(error, message).SerializeToString()),
+    ]
+    if error.field:
+        trailers.append((FIELD_TRAILER, _printable(error.field)))
+    if error.retry_after_ms > 0:
+        trailers.append((RETRY_AFTER_TRAILER, str(error.retry_after_ms)))
+    for name, value in _metadata(error).items():
+        if _PLAIN_NAME.fullmatch(name) and _PLAIN_VALUE.fullmatch(value):
+            trailers.append((METADATA_TRAILER + name, value))
+    return WireStatus(error.code, message, tuple(trailers))
+
+
+def decode(code: str, message: str, trailers: Iterable[tuple[str, str | bytes]]) -> RaftmqError:
+    """Return the error that a status describes. Never raises: details that cannot be read are left out, and an outcome
+    that cannot be read is UNKNOWN.
+    A reason that this version does not know gives the general error of its code, with the outcome of the status,
+    and the reason in ``metadata["reason"]``.
+    """
+    plain: dict[str, str] = {}
+    details = b""
+    for name, value in trailers:
+        if isinstance(value, str):
+            plain[name] = value
+        elif name == DETAILS_TRAILER:
+            details = value
+    reason = plain.get(REASON_TRAILER)
+    if reason is None:
+        return _bare(code, message)
+    info, retry, detail = _details(details)
+    try:
+        outcome = Outcome(plain.get(OUTCOME_TRAILER))
+    except ValueError:
+        outcome = Outcome.UNKNOWN
+    field = detail.field or plain.get(FIELD_TRAILER, "")
+    return _error(reason, code, message, outcome, field, retry.retry_delay, info.metadata)
+
+
+def _error(
+    reason: str,
+    code: str,
+    message: str,
+    outcome: Outcome,
+    field: str,
+    retry_after: Duration,
+    metadata: Mapping[str, str],
+) -> RaftmqError:
+    cls = RaftmqError.by_reason.get(reason)
+    if cls is None:
+        cls, metadata = _BY_CODE.get(code, RaftmqError), {**metadata, "reason": reason}
+    if cls.code == "INVALID_ARGUMENT":
+        message = message.removeprefix(f"{field}: ")  # which `RaftmqError.__str__` puts before it
+    retry_after_ms = max(retry_after.ToMilliseconds(), 0)
+    return cls(message, outcome=outcome, field=field, retry_after_ms=retry_after_ms, metadata=dict(metadata))
+
+
+def to_message(error: RaftmqError) -> types_pb2.Error:
+    """Return `error` as a part of an answer. Long texts are cut as in ``encode``."""
+    message = types_pb2.Error(
+        code=code_pb2.Code.Value(error.code),
+        reason=error.reason,
+        message=_cut(str(error), MAX_MESSAGE_BYTES),
+        detail=_detail(error),
+        metadata=_metadata(error),
+    )
+    if error.retry_after_ms > 0:
+        message.retry_after.FromMilliseconds(error.retry_after_ms)
+    return message
+
+
+def from_message(message: types_pb2.Error) -> RaftmqError:
+    """Return the error that ``to_message`` has encoded. Never raises; an unknown reason is treated as in ``decode``."""
+    detail = message.detail
+    code = code_pb2.Code.Name(message.code) if message.code in code_pb2.Code.values() else ""
+    outcome = _OUTCOME_FROM_WIRE.get(detail.outcome, Outcome.UNKNOWN)
+    return _error(message.reason, code, message.message, outcome, detail.field, message.retry_after, message.metadata)
+
+
+def is_bare(error: RaftmqError) -> bool:
+    """Return whether the error comes from the transport, not from a raftmq node."""
+    return "grpc_code" in error.metadata
+
+
+def _bare(code: str, message: str) -> RaftmqError:
+    cls = _BY_CODE.get(code, RaftmqError)
+    # gRPC has one code for "too many calls" and "message too large". Only the text shows which may succeed later.
+    if cls is Overloaded and "larger than max" in message:
+        cls = MessageTooLarge
+    return cls(message or code, outcome=Outcome.UNKNOWN, metadata={"grpc_code": code})
+
+
+def _status_message(error: RaftmqError, message: str) -> status_pb2.Status:
+    info = error_details_pb2.ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=_metadata(error))
+    status = status_pb2.Status(code=code_pb2.Code.Value(error.code), message=message)
+    status.details.add().Pack(info)
+    status.details.add().Pack(_detail(error))
+    if error.retry_after_ms > 0:
+        retry = error_details_pb2.RetryInfo()
+        retry.retry_delay.FromMilliseconds(error.retry_after_ms)
+        status.details.add().Pack(retry)
+    if isinstance(error, QuotaExceeded):
+        quota = error_details_pb2.QuotaFailure()
+        quota.violations.add(subject=f"client:{info.metadata['client']}", description=message)
+        status.details.add().Pack(quota)
+    return status
+
+
+def _metadata(error: RaftmqError) -> dict[str, str]:
+    return {
+        _cut(name, MAX_METADATA_NAME_BYTES): _cut(error.metadata[name], MAX_METADATA_VALUE_BYTES)
+        for name in sorted(error.metadata)[:MAX_METADATA_PAIRS]
+    }
+
+
+def _detail(error: RaftmqError) -> types_pb2.ErrorDetail:
+    return types_pb2.ErrorDetail(
+        outcome=_OUTCOME_TO_WIRE[error.outcome],
+        field=_cut(error.field, MAX_FIELD_BYTES),
+        retriable=error.retriable,
+        refresh_metadata=error.refresh_metadata,
+    )
+
+
+def _details(data: bytes) -> tuple[error_details_pb2.ErrorInfo, error_details_pb2.RetryInfo, types_pb2.ErrorDetail]:
+    """Return the three details, empty if they are absent or unreadable."""
+    info, retry, detail = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo(), types_pb2.ErrorDetail()
+    try:
+        for packed in status_pb2.Status.FromString(data).details:
+            for wanted in (info, retry, detail):
+                if packed.Is(wanted.DESCRIPTOR):
+                    packed.Unpack(wanted)
+    except DecodeError:
+        # The plain trailers carry what matters; a damaged detail must not hide the error itself.
+        return error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo(), types_pb2.ErrorDetail()
+    return info, retry, detail
+
+
+def _printable(text: str) -> str:
+    """gRPC refuses anything but printable ASCII in a plain trailer."""
+    return "".join(c if " " <= c <= "~" else "?" for c in text[:MAX_FIELD_BYTES])
+
+
+def _cut(text: str, limit: int) -> str:
+    """At most `limit` bytes of `text` in UTF-8, whole characters only."""
+    return text.encode("utf-8", "replace")[:limit].decode("utf-8", "ignore")

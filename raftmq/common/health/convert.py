@@ -1,0 +1,162 @@
+"""Converts what nodes answer about the cluster to the value objects of types.py."""
+
+from __future__ import annotations
+
+from dataclasses import fields
+from datetime import UTC
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from raftmq.common.health.types import (
+    ClusterDescription,
+    ClusterNodeDescription,
+    ClusterVersion,
+    MissingRule,
+    NodeDescription,
+    NodeLink,
+    NodeShare,
+    NodeView,
+    OperationDescription,
+    OperationPlan,
+    PartitionDescription,
+    PlannedMove,
+    ReplicaDescription,
+    Restraint,
+    ServerDescription,
+    TopicDescription,
+    VersionHold,
+)
+from raftmq.settings import TOPIC_SETTINGS
+from raftmq.v1 import broker_pb2, cluster_pb2, rules_pb2
+
+Described = TypeVar("Described")
+
+
+def node(wire: broker_pb2.NodeInfo) -> NodeDescription:
+    return NodeDescription(wire.node_id, wire.host, wire.port, wire.rack, wire.fenced)
+
+
+def partition(wire: broker_pb2.PartitionInfo) -> PartitionDescription:
+    return PartitionDescription(
+        partition=wire.partition,
+        group_id=wire.group_id,
+        leader=wire.leader_node_id or None,
+        leader_epoch=wire.leader_epoch,
+        replicas=tuple(wire.replicas),
+        in_sync=tuple(wire.in_sync),
+    )
+
+
+def topic(wire: broker_pb2.TopicInfo) -> TopicDescription:
+    settings: dict[str, Any] = TOPIC_SETTINGS.given(wire, strict=False)
+    return TopicDescription(
+        name=wire.name,
+        topic_id=wire.topic_id,
+        partitions=tuple(partition(p) for p in sorted(wire.partitions, key=lambda p: p.partition)),
+        replication_factor=wire.replication_factor,
+        version=wire.version,
+        **settings,
+    )
+
+
+def cluster(wire: cluster_pb2.DescribeClusterResponse) -> ClusterDescription:
+    return ClusterDescription(
+        cluster_id=wire.header.cluster_id,
+        name=wire.cluster_name,
+        nodes=tuple(_cluster_node(n) for n in wire.nodes),
+        controller=wire.controller_node_id or None,
+        controller_epoch=wire.controller_epoch,
+        topics=tuple(topic(t) for t in wire.topics),
+        version=cluster_version(wire.version) if wire.HasField("version") else None,
+        view=_view(wire.header.node_id, wire.view) if wire.HasField("view") else None,
+        removed=tuple(wire.removed_node_ids),
+    )
+
+
+def _view(node_id: int, wire: cluster_pb2.NodeView) -> NodeView:
+    return _described(
+        NodeView,
+        wire,
+        node_id=node_id,
+        links=tuple(NodeLink(part.node_id, part.connected, part.heard) for part in wire.links),
+        restraints=tuple(
+            Restraint(part.topic, tuple(part.partitions), part.cause, part.group, part.refuses)
+            for part in wire.restraints
+        ),
+        certificate_expires=wire.certificate_expires.ToDatetime(UTC) if wire.HasField("certificate_expires") else None,
+        missing_rules=tuple(_missing_rule(rule) for rule in wire.missing_rules),
+    )
+
+
+def _missing_rule(wire: rules_pb2.AccessRule) -> MissingRule:
+    resource = _word(rules_pb2.ResourceKind.Name(wire.resource), "RESOURCE_KIND_")
+    allow = tuple(_word(rules_pb2.AccessOperation.Name(one), "ACCESS_OPERATION_") for one in wire.allow)
+    return MissingRule(wire.user, resource, wire.name, allow)
+
+
+def cluster_version(wire: cluster_pb2.ClusterVersion) -> ClusterVersion:
+    hold = None
+    if wire.HasField("hold"):
+        rises_in_ms = wire.hold.rises_in.ToMilliseconds() if wire.hold.HasField("rises_in") else None
+        held_by, away = tuple(wire.hold.held_by_node_ids), tuple(wire.hold.away_node_ids)
+        hold = VersionHold(wire.hold.version, rises_in_ms, held_by, away)
+    return ClusterVersion(wire.version, wire.newest, tuple(wire.behind_node_ids), tuple(wire.unheard_node_ids), hold)
+
+
+_DISK_LEVELS = {cluster_pb2.DiskLevel.Value(f"DISK_LEVEL_{word.upper()}"): word for word in ("ample", "low", "full")}
+
+
+def _cluster_node(wire: cluster_pb2.ClusterNode) -> ClusterNodeDescription:
+    return _described(
+        ClusterNodeDescription,
+        wire,
+        info=node(wire.info),
+        last_heard_ms=wire.last_heard.ToMilliseconds(),
+        disk=_DISK_LEVELS.get(wire.disk_level, ""),
+        software_version="",
+    )
+
+
+def operation(wire: cluster_pb2.Operation) -> OperationDescription:
+    is_balance = wire.kind == cluster_pb2.OPERATION_KIND_ADD_NODE and not wire.node_id
+    return _described(
+        OperationDescription,
+        wire,
+        kind="balance" if is_balance else _word(cluster_pb2.OperationKind.Name(wire.kind), "OPERATION_KIND_"),
+        state=_word(cluster_pb2.OperationState.Name(wire.state), "OPERATION_STATE_"),
+        started_ms=wire.started.ToMilliseconds(),
+        ended_ms=wire.ended.ToMilliseconds() if wire.HasField("ended") else None,
+        plan=_plan(wire.plan) if wire.HasField("plan") else None,
+    )
+
+
+def _plan(wire: cluster_pb2.OperationPlan) -> OperationPlan:
+    return OperationPlan(
+        tuple(_described(PlannedMove, move) for move in wire.moves),
+        wire.duration.ToMilliseconds(),
+        tuple(_described(NodeShare, share) for share in wire.shares),
+    )
+
+
+def _word(name: str, prefix: str) -> str:
+    return name.removeprefix(prefix).lower()
+
+
+def replica(wire: cluster_pb2.ReplicaState) -> ReplicaDescription:
+    lag = dict(sorted(wire.lag.items()))
+    return _described(ReplicaDescription, wire, leader=wire.leader_node_id or None, lag=lag)
+
+
+def server(wire: broker_pb2.GetServerInfoResponse) -> ServerDescription:
+    return _described(ServerDescription, wire, node_id=wire.header.node_id)
+
+
+def _described(cls: type[Described], wire: Message, **others: Any) -> Described:
+    """Each field has the value of the same name in `wire`, but for `others`."""
+    values = {}
+    for field in fields(cls):  # type: ignore[arg-type]
+        if field.name not in others:
+            value = getattr(wire, field.name)
+            values[field.name] = value if isinstance(value, str | bytes | int) else tuple(value)
+    return cls(**values, **others)

@@ -1,0 +1,123 @@
+"""Says how far a cluster has come from open to closed, and what is next. This module does no IO.
+
+    open ──> every node accepts TLS and plain text ──> every node accepts TLS alone, and enforces permissions
+
+A cluster may also stay without permissions. Then this says what they would refuse.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from raftmq.common.frozen import frozen
+from raftmq.common.health.types import MissingRule, NodeView
+
+HOSTS_NAMED = 5
+COMMANDS_SHOWN = 10
+_BOTH = "'allow_plain_text: true' under 'tls'"
+
+
+@frozen
+class Progress:
+    state: str
+    next: str
+    back: str = ""
+    """What to do in place of `next`, on the way back to an open cluster."""
+    commands: tuple[str, ...] = ()
+    """That do what `next` says."""
+
+    def __str__(self) -> str:
+        back = f". On the way back: {self.back}" if self.back else ""
+        return with_commands(f"{self.state}. Next: {self.next}{back}", self.commands)
+
+
+def progress(views: Mapping[int, NodeView]) -> Progress | None:
+    """None: all nodes that answered are in the same state, and it is one in which a cluster can stay."""
+    both = {node for node, view in views.items() if view.accepts_both}
+    plain = {node for node, view in views.items() if view.certificate_expires is None} - both
+    secured = views.keys() - both - plain
+    if plain and secured:
+        state = f"{_nodes(plain)} without TLS and {_nodes(secured)} with TLS alone do not understand each other"
+        return Progress(state, f"restart them one after the other with {_BOTH}")
+    if plain and both:
+        state = f"from open to closed, step 1 of 2: TLS is accepted beside plain text by {_nodes(both)}"
+        return Progress(state, _restart(plain, f"with {_BOTH}"), _restart(both, "without 'tls'"))
+    if both and not secured:
+        return _prepared(views)
+    enforcing = {node for node in secured if views[node].enforces_permissions}
+    closed = enforcing or secured
+    if plain or closed == views.keys():
+        return None
+    if both:
+        how = "without 'allow_plain_text'" + " and with 'permissions'" * bool(enforcing)
+        back = f"with {_BOTH}" + ", and without 'permissions'" * bool(enforcing)
+        state = f"from open to closed, step 2 of 2: closed are {_nodes(closed)}"
+        return Progress(state, _restart(views.keys() - closed, how), _restart(closed, back))
+    state = f"permissions are in force at {_nodes(closed)} alone"
+    return Progress(state, _restart(views.keys() - closed, "with 'permissions'"), _restart(closed, "without them"))
+
+
+def _prepared(views: Mapping[int, NodeView]) -> Progress:
+    """All nodes accept both: what is left to do before the last step."""
+    state = "from open to closed, step 1 of 2 is done: all nodes accept TLS and plain text"
+    if todo := "; ".join(before_permissions(views)):
+        return Progress(state, todo, commands=commands(missing_rules(views)))
+    closing = "restart the nodes one after the other without 'allow_plain_text' and with 'permissions'"
+    return Progress(
+        state,
+        f"no client seen of late would be refused. Once all have been at work, {closing}",
+        "restart them without 'tls'",
+    )
+
+
+def before_permissions(views: Mapping[int, NodeView]) -> Iterator[str]:
+    """What clients need that would be refused otherwise. The last of it may be done by `commands`."""
+    plain = {host for view in views.values() for host in view.plain_text_clients}
+    if plain:
+        yield f"certificates for the clients that spoke plain text within the last hour, from {_named(plain)}"
+    if nameless := {host for view in views.values() for host in view.nameless_clients} - plain:
+        yield f"a certificate or a login for the clients without a name, from {_named(nameless)}"
+    if missing_rules(views):
+        yield "rules for what users do, and 'permissions' would refuse"
+
+
+def missing_rules(views: Mapping[int, NodeView]) -> list[MissingRule]:
+    """Those of all nodes, one for each user and name."""
+    found: dict[tuple[str, str, str], dict[str, None]] = {}
+    for rule in (rule for view in views.values() for rule in view.missing_rules):
+        found.setdefault((rule.user, rule.resource, rule.name), {}).update(dict.fromkeys(rule.allow))
+    return [MissingRule(*key, tuple(allow)) for key, allow in sorted(found.items())]
+
+
+def commands(rules: Iterable[MissingRule]) -> tuple[str, ...]:
+    """Commands that add `rules`."""
+    options: dict[tuple[str, tuple[str, ...]], list[str]] = {}
+    for rule in rules:
+        name = "" if rule.resource == "cluster" else f" {shlex.quote(rule.name)}"
+        options.setdefault((rule.user, rule.allow), []).append(f"--{rule.resource}{name}")
+    return tuple(
+        f"raftmq acl allow {shlex.quote(user)} {','.join(allow)} {' '.join(names)}"
+        for (user, allow), names in options.items()
+    )
+
+
+def with_commands(text: str, lines: Collection[str]) -> str:
+    """`text`, and below it the first of `lines`."""
+    shown = [*lines][:COMMANDS_SHOWN]
+    if len(lines) > len(shown):
+        shown.append(f"and {len(lines) - len(shown)} more: 'raftmq cluster status --json' has all missing rules")
+    return "\n  ".join([text + ":" * bool(shown), *shown])
+
+
+def _restart(nodes: Collection[int], how: str) -> str:
+    return f"restart {_nodes(nodes)}{', one after the other,' * (len(nodes) > 1)} {how}"
+
+
+def _named(hosts: Collection[str]) -> str:
+    more = len(hosts) - HOSTS_NAMED
+    return ", ".join(sorted(hosts)[:HOSTS_NAMED]) + (f" and {more} more" if more > 0 else "")
+
+
+def _nodes(nodes: Collection[int]) -> str:
+    return f"node{'' if len(nodes) == 1 else 's'} {', '.join(map(str, sorted(nodes)))}"

@@ -1,0 +1,339 @@
+"""Judges the health of a cluster by what its nodes answered. This module does no IO."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import field
+from datetime import UTC, datetime, timedelta
+from enum import Enum
+from statistics import median_low
+
+from raftmq.common.frozen import frozen
+from raftmq.common.health.encryption import before_permissions, commands, missing_rules, with_commands
+from raftmq.common.health.joining import Survey
+from raftmq.common.health.types import (
+    ClusterDescription,
+    ClusterNodeDescription,
+    NodeView,
+    PartitionDescription,
+    ReplicaDescription,
+    ServerDescription,
+    TopicDescription,
+)
+
+
+class Level(Enum):
+    """How much of the cluster works.
+
+    HEALTHY: no problem is known. DEGRADED: the cluster serves, with less in reserve: a replica is out of sync, for
+    example. UNAVAILABLE: the controller has no leader, or a partition cannot be read or written.
+    """
+
+    HEALTHY = "healthy"
+    DEGRADED = "degraded"
+    UNAVAILABLE = "unavailable"
+
+
+PARTITIONS_NAMED = 3
+EXPIRES_SOON = timedelta(days=14)
+CLOCKS_APART_MS = 60_000
+"""Nodes answer within seconds of each other, and clocks that a time service sets differ by less than one."""
+
+
+@frozen
+class Health:
+    level: Level
+    reasons: tuple[str, ...]
+
+    def __str__(self) -> str:
+        return f"{self.level.value}: {'; '.join(self.reasons)}"
+
+
+@frozen
+class Finding:
+    """One of the reasons, and what it is about."""
+
+    text: str
+    node: int = 0
+    topic: str = ""
+    is_urgent: bool = False
+
+
+@frozen
+class Snapshot:
+    """What the nodes of a cluster answered at one moment.
+
+    ``cluster``: the state that the answers of all nodes give together. ``replicas``: the replicas of each node, as that
+    node describes them; None for a node that did not answer. ``survey``: the answer of each node; None: the nodes were
+    not asked one by one.
+    """
+
+    cluster: ClusterDescription
+    replicas: Mapping[int, tuple[ReplicaDescription, ...] | None]
+    unready: Mapping[int, tuple[str, ...]] = field(default_factory=dict)
+    """By node: the reasons why it is not ready, as the node itself reports them."""
+    survey: Survey | None = None
+    taken: datetime = field(default_factory=lambda: datetime.now(UTC))
+
+    @property
+    def silent(self) -> Mapping[int, str]:
+        """Expected nodes that did not answer, each with the reason; empty: the reason is not known."""
+        if self.survey is not None:
+            return self.survey.silent
+        return {n.info.node_id: "" for n in self.cluster.nodes if self.replicas.get(n.info.node_id) is None}
+
+    @property
+    def away(self) -> list[int]:
+        """The silent nodes that no other node hears either."""
+        heard = frozenset[int]() if self.survey is None else self.survey.heard
+        return sorted(self.silent.keys() - heard)
+
+    @property
+    def views(self) -> Mapping[int, NodeView]:
+        """What each node reports of itself. Nodes whose raftmq is too old for such a report are left out."""
+        answers = {} if self.survey is None else self.survey.views
+        return {node: answer.view for node, answer in answers.items() if answer.view is not None}
+
+    @property
+    def lost(self) -> Sequence[tuple[int, int]]:
+        return () if self.survey is None else self.survey.lost
+
+    @property
+    def partitions(self) -> list[tuple[TopicDescription, PartitionDescription]]:
+        return [(topic, partition) for topic in self.cluster.topics for partition in topic.partitions]
+
+    def lag(self, topic: str, partition: int, node: int) -> int | None:
+        """Entries that a node is behind the partition's leader; None if no leader reports the lag."""
+        for replicas in self.replicas.values():
+            for replica in replicas or ():
+                if replica.role == "leader" and (replica.topic, replica.partition) == (topic, partition):
+                    return replica.lag.get(node, 0 if replica.leader == node else None)
+        return None
+
+    def returning(self, topic: str, partition: PartitionDescription, node: int) -> str:
+        """Return why a node's replica does not count as in sync yet; "": the replica counts, or its state is unknown.
+
+        "suspect": the replica may have lost entries that it had acknowledged, and neither votes nor counts for a quorum
+        until it has all entries again; "catching up": the replica runs, and is not in sync; "away": its node does not
+        answer.
+        """
+        known = self.replicas.get(node, ())
+        if known is None:
+            return "" if node in partition.in_sync else "away"
+        if any(
+            replica.suspect for replica in known if (replica.topic, replica.partition) == (topic, partition.partition)
+        ):
+            return "suspect"
+        return "catching up" if partition.in_sync and node not in partition.in_sync else ""
+
+
+def unready(node: ClusterNodeDescription, process: ServerDescription) -> tuple[str, ...]:
+    """Return the reasons why a node is not ready, as its process reports them.
+
+    A process whose raftmq is too old for such a report is judged by its boot count: if the cluster knows only an
+    older one, it has not admitted the node since the node's last start.
+    """
+    if not process.unready and process.boot_count > node.boot_count:
+        return ("the cluster has not taken it in since it was started: its log says why, as where it is too old",)
+    return process.unready
+
+
+def health(snapshot: Snapshot) -> Health:
+    cluster = snapshot.cluster
+    partitions = snapshot.partitions
+    fatal, lesser = list(_fatal(snapshot)), [finding.text for finding in _lesser(snapshot)]
+    if fatal:
+        return Health(Level.UNAVAILABLE, tuple(fatal + lesser))
+    if lesser:
+        return Health(Level.DEGRADED, tuple(lesser))
+    reasons = (
+        f"{count(len(cluster.nodes), 'node')}, controller on node {cluster.controller}",
+        f"{count(len(partitions), 'partition')} led and in sync" if partitions else "no topics yet",
+    )
+    return Health(Level.HEALTHY, reasons)
+
+
+def findings(snapshot: Snapshot) -> list[Finding]:
+    """The reasons of ``health``, where the cluster is not healthy."""
+    return [*(Finding(text, is_urgent=True) for text in _fatal(snapshot)), *_lesser(snapshot)]
+
+
+def _fatal(snapshot: Snapshot) -> Iterator[str]:
+    if snapshot.cluster.controller is None:
+        yield _leaderless_controller(snapshot)
+    partitions = snapshot.partitions
+    leaderless = [(topic, described) for topic, described in partitions if described.leader is None]
+    if leaderless:
+        yield f"{count(len(leaderless), 'partition')} without a leader: {name_partitions(leaderless)}"
+    starved = [
+        (topic, described)
+        for topic, described in partitions
+        if described.leader is not None and described.in_sync and len(described.in_sync) < topic.min_in_sync_replicas
+    ]
+    if starved:
+        few = "with too few replicas in sync to be written to"
+        yield f"{count(len(starved), 'partition')} {few}: {name_partitions(starved)}"
+
+
+def _leaderless_controller(snapshot: Snapshot) -> str:
+    """Say whether the controller can elect a leader: an election takes a second or two, and needs a quorum."""
+    voters = [node.info.node_id for node in snapshot.cluster.nodes if node.controller_voter]
+    away = [node for node in voters if node in snapshot.away]
+    if voters and 2 * (len(voters) - len(away)) <= len(voters):
+        return (
+            f"no quorum: {name_nodes(away)} of the {len(voters)} that elect the controller ({numbers(voters, ', ')}) "
+            f"{'is' if len(away) == 1 else 'are'} away, and nothing can be changed until enough of them run. "
+            "If their disks are lost for good, 'raftmq cluster recover' shows how to go on without them"
+        )
+    return "the controller has no leader: an election is under way"
+
+
+def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
+    cluster, away = snapshot.cluster, snapshot.away
+    if away:
+        yield Finding(f"{name_nodes(away)} away", away[0], is_urgent=True)
+    yield from (Finding(text, is_urgent=True) for text in _links(snapshot))
+    for node, why in snapshot.silent.items():
+        if node not in away:
+            yield Finding(f"node {node} runs and does not answer" + (f": {why}" if why else ""), node, is_urgent=True)
+    yield from _outside(snapshot)
+    yield from _expiring(snapshot)
+    yield from _restrained(snapshot)
+    short = [n.info.node_id for n in cluster.nodes if n.disk in ("low", "full")]
+    if short:
+        text = f"little room on the disk of node {numbers(short, ', ')}: no records are taken there"
+        yield Finding(text, short[0], is_urgent=True)
+    for node, view in sorted(snapshot.views.items()):
+        if view.slow_sync_ms:
+            yield Finding(f"the disk of node {node} is slow: a sync takes {view.slow_sync_ms / 1000:.1f} s", node)
+    yield from _clocks(snapshot)
+    behind = [
+        (topic, described)
+        for topic, described in snapshot.partitions
+        if described.in_sync and set(described.replicas) - set(described.in_sync)
+    ]
+    if behind:
+        on = sorted({node for _, described in behind for node in set(described.replicas) - set(described.in_sync)})
+        out = f"with a replica out of sync on {name_nodes(on)}"
+        yield Finding(f"{count(len(behind), 'partition')} {out}: {name_partitions(behind)}")
+    suspect = sorted(
+        {node for node, replicas in snapshot.replicas.items() for r in replicas or () if r.suspect}
+        | {node for node, view in snapshot.views.items() if view.suspect}
+    )
+    if suspect:
+        yield Finding(f"suspect (may have lost synced data): node {numbers(suspect, ', ')}", suspect[0])
+
+
+def _links(snapshot: Snapshot) -> Iterator[str]:
+    """Report lost connections between running nodes, first those of the node that has lost the most."""
+    lost = set(snapshot.lost)
+    look = "though all of them run: look at the network between them"
+    while lost:
+        counted = Counter(node for pair in sorted(lost) for node in pair)
+        node = max(sorted(counted), key=counted.__getitem__)
+        mutual = [other for other in sorted(counted) if {(node, other), (other, node)} <= lost]
+        if len(mutual) == 1:
+            yield f"{name_nodes(sorted([node, *mutual]), ' and ')} do not reach each other, {look}"
+        elif mutual:
+            yield f"node {node} and {name_nodes(mutual)} do not reach each other, {look}"
+        for source, target in sorted(lost):
+            if node in (source, target) and (target, source) not in lost:
+                yield f"node {source} does not reach node {target}, {look}"
+        lost = {pair for pair in lost if node not in pair}
+
+
+def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report certificates that end within `EXPIRES_SOON`: after its end, no client or node can connect to the node."""
+    for node, view in sorted(snapshot.views.items()):
+        if view.certificate_expires is None or view.certificate_expires - snapshot.taken >= EXPIRES_SOON:
+            continue
+        left = view.certificate_expires - snapshot.taken
+        left_ms = left // timedelta(milliseconds=1)
+        when = f"ends in {duration(left_ms)}" if left_ms > 0 else "has ended: nobody can connect anew"
+        text = f"the certificate of node {node} {when}. 'raftmq certs renew' makes new ones"
+        yield Finding(text, node, is_urgent=left < timedelta(days=1))
+
+
+def _clocks(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report nodes whose clock differs from those of the others."""
+    clocks = {node: view.time_ms for node, view in sorted(snapshot.views.items()) if view.time_ms}
+    middle = median_low(clocks.values()) if clocks else 0
+    for node, time_ms in clocks.items():
+        if abs(time_ms - middle) >= CLOCKS_APART_MS:
+            way = "ahead" if time_ms > middle else "behind"
+            yield Finding(
+                f"the clock of node {node} is {duration(abs(time_ms - middle))} {way} of the others': see to the time "
+                "service of its machine",
+                node,
+            )
+
+
+def duration(milliseconds: int) -> str:
+    """A length of time for people: "4 s", "3 min", "2 h", "5 days"."""
+    for unit, size in (("days", 172_800_000), ("h", 7_200_000), ("min", 120_000)):
+        if milliseconds >= size:
+            return f"{milliseconds // (size // 2)} {unit}"
+    return f"{milliseconds // 1000} s"
+
+
+def _outside(snapshot: Snapshot) -> Iterator[Finding]:
+    """Report nodes that answer, but are not ready, not registered with the controller, or fenced."""
+    known = {node.info.node_id: node.info for node in snapshot.cluster.nodes}
+    cut = {node for pair in snapshot.lost for node in pair}
+    for node, unready in sorted(snapshot.unready.items()):
+        # `_fatal` reports a missing controller, from the answers of all nodes: this node's view of that is left out.
+        reasons = [why for why in unready if not why.startswith("controller:")]
+        yield from (Finding(f"node {node}: {why}", node) for why in reasons)
+        if node not in known and not reasons:
+            yield Finding(f"node {node} runs, and has yet to register with the controller", node)
+    for node, info in known.items():
+        if info.fenced and node not in snapshot.silent and node not in cut:
+            yield Finding(f"node {node} fenced: the controller has not heard it for a while", node)
+
+
+def _restrained(snapshot: Snapshot) -> Iterator[Finding]:
+    for view in snapshot.views.values():
+        for restraint in view.restraints:
+            whose = f"producers of {restraint.topic}" if restraint.topic else "producers"
+            text = f"{whose} {'are' if restraint.refuses else 'may soon be'} held back: {restraint.cause}"
+            yield Finding(text, topic=restraint.topic, is_urgent=restraint.refuses)
+
+
+def openness(snapshot: Snapshot) -> list[str]:
+    """Say to whom the cluster is open, if it is: a line, or none."""
+    cluster, views = snapshot.cluster, snapshot.views
+    if open_nodes := sorted(node for node, view in views.items() if view.open):
+        which = "" if len(open_nodes) == len(cluster.nodes) else f" at {name_nodes(open_nodes)}"
+        return [f"open{which}: whoever reaches the client port may read and change everything"]
+    lax = sorted(
+        node for node, view in views.items() if view.certificate_expires is not None and not view.enforces_permissions
+    )
+    if not lax:
+        return []
+    which = "" if len(lax) == len(cluster.nodes) else f" at {name_nodes(lax)}"
+    line = f"no permissions{which}: whoever has a certificate may read and change everything"
+    if len(lax) < len(views):
+        return [line]  # a move is under way: ``encryption.progress`` says what is next
+    if not (todo := "; ".join(before_permissions(views))):
+        return [f"{line}. With 'permissions', no client seen of late would be refused"]
+    return [with_commands(f"{line}. Before you add 'permissions': {todo}", commands(missing_rules(views)))]
+
+
+def numbers(values: Iterable[int], between: str = " ") -> str:
+    return between.join(map(str, values))
+
+
+def name_nodes(nodes: Sequence[int], between: str = ", ") -> str:
+    return f"node{'' if len(nodes) == 1 else 's'} {numbers(nodes, between)}"
+
+
+def name_partitions(partitions: Sequence[tuple[TopicDescription, PartitionDescription]]) -> str:
+    """Name the first `PARTITIONS_NAMED` partitions, and count the others."""
+    named = ", ".join(f"{topic.name}/{partition.partition}" for topic, partition in partitions[:PARTITIONS_NAMED])
+    more = len(partitions) - PARTITIONS_NAMED
+    return f"{named} and {more} more" if more > 0 else named
+
+
+def count(number: int, noun: str) -> str:
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

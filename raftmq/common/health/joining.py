@@ -1,0 +1,147 @@
+"""What the nodes of a cluster answered, joined to one description. This module does no IO."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import field, replace
+
+from raftmq.common.frozen import frozen
+from raftmq.common.health.types import (
+    ClusterDescription,
+    ClusterNodeDescription,
+    PartitionDescription,
+    ReplicaDescription,
+    TopicDescription,
+)
+
+
+@frozen
+class Survey:
+    views: Mapping[int, ClusterDescription]
+    """Cluster descriptions, by the id of the node that gave them."""
+    silent: Mapping[int, str]
+    """Nodes that belong to the cluster and did not answer, each with the reason, as far as it is known."""
+    replicas: Mapping[int, tuple[ReplicaDescription, ...] | None] = field(default_factory=dict)
+    """Each node's description of its own replicas; None for a node that gave none."""
+    hanging: frozenset[int] = frozenset()
+    """Silent nodes whose port accepts connections: their process is there, and answers nothing."""
+
+    @property
+    def cluster(self) -> ClusterDescription:
+        return joined(self.views)
+
+    @property
+    def heard(self) -> frozenset[int]:
+        """Nodes that did not answer, but run: another node is connected to them and receives their messages."""
+        links = [link for view in self.views.values() if view.view is not None for link in view.view.links]
+        return frozenset(link.node_id for link in links if link.heard and link.connected) & self.silent.keys()
+
+    @property
+    def lost(self) -> tuple[tuple[int, int], ...]:
+        """(from, to) for each two running nodes where messages of the first do not reach the second."""
+        running = self.views.keys() | self.heard
+        found: set[tuple[int, int]] = set()
+        for node, said in self.views.items():
+            for link in () if said.view is None else said.view.links:
+                if link.node_id in running:
+                    found |= set() if link.connected else {(node, link.node_id)}
+                    found |= set() if link.heard else {(link.node_id, node)}
+        return tuple(sorted(found))
+
+
+# -- joining -----------------------------------------------------------------------------------------------------------
+
+
+@frozen
+class _Claim:
+    """The statement of `node` that `leader` leads in the term `epoch`."""
+
+    node: int
+    leader: int
+    epoch: int
+
+
+def joined(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
+    """Join the descriptions that nodes gave, by node id, into a single description. Needs at least one."""
+    claims = [
+        _Claim(node, view.controller, view.controller_epoch)
+        for node, view in views.items()
+        if view.controller is not None
+    ]
+    leading = _leading(claims, views)
+    best = views[leading.leader] if leading is not None and leading.leader in views else newest(views)
+    topics = tuple(_topic(topic, views) for topic in best.topics)
+    led = Counter(partition.leader for topic in topics for partition in topic.partitions)
+    return replace(
+        best,
+        controller=None if leading is None else leading.leader,
+        controller_epoch=0 if leading is None else leading.epoch,
+        topics=topics,
+        nodes=tuple(_node(node, led[node.info.node_id], views) for node in best.nodes),
+        view=None,
+    )
+
+
+def newest(views: Mapping[int, ClusterDescription]) -> ClusterDescription:
+    """The description of the node with the newest metadata."""
+
+    def knows(one: ClusterDescription) -> tuple[int, int]:
+        return (0 if one.view is None else one.view.metadata_index), len(one.nodes)
+
+    return max((view for _, view in sorted(views.items())), key=knows)
+
+
+def _leading(claims: Sequence[_Claim], views: Mapping[int, ClusterDescription]) -> _Claim | None:
+    """The claim of the highest term that the leader itself makes. Where the leader did not answer, the claim of a node
+    that receives its messages counts as well."""
+    for claim in sorted(claims, key=lambda claim: (-claim.epoch, claim.node)):
+        if claim.leader == claim.node or (claim.leader not in views and _hears(views[claim.node], claim.leader)):
+            return claim
+    return None
+
+
+def _hears(said: ClusterDescription, node: int) -> bool:
+    """Whether the node that gave `said` receives messages of `node`. Assumed where that node is too old to describe its
+    links."""
+    return said.view is None or any(link.node_id == node and link.heard for link in said.view.links)
+
+
+def _topic(topic: TopicDescription, views: Mapping[int, ClusterDescription]) -> TopicDescription:
+    by_node = {
+        node: {partition.partition: partition for partition in described.partitions}
+        for node, said in views.items()
+        for described in said.topics
+        if described.topic_id == topic.topic_id
+    }
+    return replace(topic, partitions=tuple(_partition(described, by_node, views) for described in topic.partitions))
+
+
+def _partition(
+    partition: PartitionDescription,
+    told: Mapping[int, Mapping[int, PartitionDescription]],
+    views: Mapping[int, ClusterDescription],
+) -> PartitionDescription:
+    known = {node: said[partition.partition] for node, said in told.items() if partition.partition in said}
+    claims = [
+        _Claim(node, described.leader, described.leader_epoch)
+        for node, described in known.items()
+        if described.leader is not None
+    ]
+    leading = _leading(claims, views)
+    if leading is None:
+        return replace(partition, leader=None, leader_epoch=0, in_sync=())
+    in_sync = known[leading.node].in_sync
+    return replace(partition, leader=leading.leader, leader_epoch=leading.epoch, in_sync=in_sync)
+
+
+def _node(node: ClusterNodeDescription, led: int, views: Mapping[int, ClusterDescription]) -> ClusterNodeDescription:
+    """The description of a node, with the software version and the disk that the node itself reports."""
+    said = views.get(node.info.node_id)
+    if said is None:
+        return replace(node, led_partitions=led)
+    own = [described.disk for described in said.nodes if described.info.node_id == node.info.node_id]
+    software_version = "" if said.view is None else said.view.software_version
+    return replace(
+        node, led_partitions=led, software_version=software_version, disk=own[0] if own and own[0] else node.disk
+    )

@@ -1,0 +1,298 @@
+"""Value objects that describe a cluster: its nodes, topics, partitions and replicas. None is a protobuf message."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from datetime import datetime
+
+from raftmq.common.frozen import frozen
+from raftmq.settings import TopicSettings
+
+
+@frozen
+class PartitionDescription:
+    partition: int
+    group_id: int
+    leader: int | None
+    """Node id of the leader; None: no leader is known."""
+    leader_epoch: int
+    replicas: tuple[int, ...]
+    in_sync: tuple[int, ...]
+    """Node ids; empty where the answering node does not know them."""
+
+
+@dataclass(frozen=True)
+class _TopicLayout:
+    name: str
+    topic_id: int
+    partitions: tuple[PartitionDescription, ...]
+    replication_factor: int
+
+
+@dataclass(frozen=True)
+class TopicDescription(TopicSettings, _TopicLayout):
+    """A topic with its settings, each under its own name: `raftmq topic settings` explains them."""
+
+    version: int = 0
+    """Starts at 1, and grows whenever the settings are altered."""
+
+
+@frozen
+class NodeDescription:
+    node_id: int
+    host: str
+    port: int
+    rack: str
+    fenced: bool
+    """The node's session with the controller has lapsed, or it has none."""
+
+    def __str__(self) -> str:
+        return f"node {self.node_id} at {self.host}:{self.port}"
+
+
+@frozen
+class ClusterNodeDescription:
+    info: NodeDescription
+    boot_count: int
+    last_heard_ms: int
+    """Milliseconds since the controller last received a heartbeat of the node."""
+    led_partitions: int
+    replicas: int
+    controller_voter: bool
+    disk: str = ""
+    """Free space on the node's disk: "ample", "low" (the node accepts no records as a leader), "full" (nor as a
+    follower), or "" if the node that answered does not know."""
+    leaving: bool = False
+    """The node is drained, or being drained."""
+    max_cluster_version: int = 0
+    """The newest cluster version that the node supports; 0: the node that answered is too old to report it."""
+    software_version: str = ""
+    """The node's version of raftmq, as the node itself reports it; "" where the node was not asked, or is too old to
+    report it."""
+
+
+@frozen
+class VersionHold:
+    """Why the cluster version is not raised yet, though all nodes support a newer one: until then the nodes can be
+    downgraded."""
+
+    version: int
+    """The newer version."""
+    rises_in_ms: int | None
+    """Milliseconds until the cluster version rises by itself; None: it does not, because of the nodes below."""
+    held_by: tuple[int, ...] = ()
+    """Nodes whose configuration leaves the decision to an operator (``raise_version``)."""
+    away: tuple[int, ...] = ()
+    """Nodes that are down: it is not known with which version they will restart."""
+
+
+@frozen
+class ClusterVersion:
+    """The version of the formats in which nodes write data for each other. It rises by itself some time after all nodes
+    support a newer one."""
+
+    version: int
+    newest: int
+    """The newest version that any node supports."""
+    behind: tuple[int, ...] = ()
+    """Nodes that do not support `newest`. The version does not rise until they are upgraded or removed."""
+    unheard: tuple[int, ...] = ()
+    """Nodes that have not reported yet which versions they support."""
+    hold: VersionHold | None = None
+    """Set while all nodes support a newer version, and the present one is kept so that they can be downgraded."""
+
+
+@frozen
+class PlannedMove:
+    topic: str
+    partition: int
+    from_node_id: int
+    to_node_id: int
+    bytes: int
+    """The size of the log that is to be copied."""
+
+
+@frozen
+class NodeShare:
+    """What a node has of all partitions now, and after an operation."""
+
+    node_id: int
+    replicas: int
+    replicas_after: int
+    leaders: int
+    """Partitions that the node leads while it is up."""
+    leaders_after: int
+    bytes: int
+    bytes_after: int
+
+
+@frozen
+class OperationPlan:
+    moves: tuple[PlannedMove, ...]
+    duration_ms: int
+    """An estimate, from the sizes and ``limits.snapshot_bytes_per_s``."""
+    shares: tuple[NodeShare, ...]
+
+
+@frozen
+class OperationDescription:
+    """A change of the nodes or replicas of the cluster, which takes time."""
+
+    operation_id: int
+    """0: the operation was only checked, not begun."""
+    kind: str
+    """add_node, drain_node, remove_node, move_replica, repair_node or balance."""
+    state: str
+    """running, cancelling, done or cancelled."""
+    node_id: int
+    """The node that the operation is about; for a move, the node that the replica leaves; for a balance 0."""
+    topic: str
+    """Set for a move, like `partition` and `to_node_id`; empty where the topic was deleted meanwhile."""
+    partition: int
+    to_node_id: int
+    moves: int
+    """Number of replicas to be moved when the operation began; `moves_left` of them are left."""
+    moves_left: int
+    reason: str
+    """What the operation waits for now, or why it ended as it did, where `state` does not say everything."""
+    started_ms: int
+    """In milliseconds since the Unix epoch."""
+    ended_ms: int | None
+    """In milliseconds since the Unix epoch; None: the operation is not over."""
+    plan: OperationPlan | None = None
+    """What the operation would do. None: it was not only checked, or the cluster is too old to tell."""
+
+    @property
+    def is_over(self) -> bool:
+        return self.ended_ms is not None
+
+
+@frozen
+class NodeLink:
+    """The connections between a node and another node (`node_id`), as the first node knows them."""
+
+    node_id: int
+    connected: bool
+    """The first node reaches the other."""
+    heard: bool
+    """The other node reaches the first."""
+
+
+@frozen
+class Restraint:
+    """A cause that stops the producers of a topic, or soon may."""
+
+    topic: str
+    partitions: tuple[int, ...]
+    cause: str
+    group: str = ""
+    """The consumer group or queue group that causes it; "" where no group does."""
+    refuses: bool = True
+    """True: producers are refused or delayed, or lose records, because of it. False: they soon may be."""
+
+
+@frozen
+class MissingRule:
+    """What a user does, and could not do with permissions, as no rule allows it."""
+
+    user: str
+    resource: str
+    """topic, group, exchange or cluster."""
+    name: str
+    allow: tuple[str, ...]
+    """Operations: read, write, ..."""
+
+
+@frozen
+class NodeView:
+    """What only the node itself can report."""
+
+    node_id: int
+    software_version: str
+    links: tuple[NodeLink, ...] = ()
+    """Links to the other nodes in its cluster.yml or in the metadata."""
+    metadata_index: int = 0
+    """Log index of the newest metadata change that the node has applied: of two nodes, the node with the higher index
+    has newer metadata."""
+    unready: tuple[str, ...] = ()
+    """What keeps the node from serving clients well, as its /readyz reports it."""
+    restraints: tuple[Restraint, ...] = ()
+    """Restraints in partitions that the node leads."""
+    open: bool = False
+    """Every client that reaches the node's client port may read and change everything. False also where the node is too
+    old to report it."""
+    certificate_expires: datetime | None = None
+    """When the node's certificate expires; None: the node does not use TLS."""
+    accepts_both: bool = False
+    """The node's ports accept TLS and plain text, because the cluster moves from one to the other."""
+    plain_text_clients: tuple[str, ...] = ()
+    """While the node accepts both: hosts whose clients are connected in plain text, or were within the last hour."""
+    enforces_permissions: bool = False
+    """Users may do only what rules allow. False: every client that can connect may do everything."""
+    suspect: bool = False
+    """Replicas of the node may have lost synced data, and do not count until they have caught up."""
+    missing_rules: tuple[MissingRule, ...] = ()
+    """While the node uses TLS and enforces no permissions: what they would have refused within the last day."""
+    nameless_clients: tuple[str, ...] = ()
+    """Then: hosts whose clients have called within the last hour and are no users."""
+    slow_sync_ms: int = 0
+    """How long a sync of the node's disk takes, while the disk is slow; 0: it keeps up."""
+    time_ms: int = 0
+    """The node's clock when it answered, in milliseconds since the Unix epoch; 0: the node is too old to report it."""
+
+
+@frozen
+class ClusterDescription:
+    cluster_id: str
+    name: str
+    nodes: tuple[ClusterNodeDescription, ...]
+    controller: int | None
+    """Node id of the controller's leader; None: no leader is known."""
+    controller_epoch: int
+    topics: tuple[TopicDescription, ...]
+    version: ClusterVersion | None = None
+    """None: the node that answered is too old to report it."""
+    view: NodeView | None = None
+    """The view of the node that answered; None: the node is too old to report it."""
+    removed: tuple[int, ...] = ()
+    """Nodes that an operator has removed and not added again."""
+
+
+@frozen
+class ReplicaDescription:
+    """What a node knows of a replica that it holds. The topic name of the controller's group is empty."""
+
+    topic: str
+    partition: int
+    group_id: int
+    role: str
+    """follower, pre_candidate, candidate or leader."""
+    term: int
+    leader: int | None
+    last_index: int
+    persisted_index: int
+    commit_index: int
+    applied_index: int
+    log_start_offset: int
+    log_end_offset: int
+    high_watermark: int
+    suspect: bool
+    """The replica may have lost synced data at its last start, and does not vote until it has caught up."""
+    in_sync: tuple[int, ...]
+    lag: Mapping[int, int]
+    """Number of entries that each member of the Raft group is behind. Only leaders report `in_sync` and `lag`."""
+    chain_hash: bytes
+    chain_index: int
+
+
+@frozen
+class ServerDescription:
+    node_id: int
+    version: str
+    api_level: int
+    boot_count: int
+    max_message_bytes: int
+    max_batch_bytes: int
+    unready: tuple[str, ...] = ()
+    """What keeps the node from serving clients well, as its /readyz reports it."""

@@ -1,0 +1,25 @@
+"""When what a node does again and again is done: at whole multiples of its interval, by the monotonic clock.
+
+To wake a process costs more than most of what it then does, as its caches are cold. Intervals that are multiples of
+each other meet at these moments, so pings and all upkeep share the wake-ups of the heartbeats.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from raftmq.common.ids import Tick
+
+
+def turn_after(now: Tick, every_ms: int) -> Tick:
+    return Tick(now - now % every_ms + every_ms) if every_ms else now
+
+
+def until_turn_s(every_s: float) -> float:
+    """From now to the next turn. One that is very near is left out: a timer may fire a little early."""
+    left_s = every_s - asyncio.get_running_loop().time() % every_s if every_s else 0.0
+    return left_s + every_s if left_s < every_s / 4 else left_s
+
+
+async def next_turn(every_s: float) -> None:
+    await asyncio.sleep(until_turn_s(every_s))

@@ -1,0 +1,96 @@
+"""Reads certificates and keys, and says what is wrong with them in words for whoever can mend it."""
+
+from __future__ import annotations
+
+import datetime as dt
+from pathlib import Path
+from typing import TypeVar
+
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from raftmq.common.frozen import frozen
+from raftmq.common.tls.pem import CertificateError, Pems
+
+ExtensionT = TypeVar("ExtensionT", bound=x509.ExtensionType)
+
+
+@frozen
+class Certificate:
+    subject: str
+    """Its common name; for a client the name of its user."""
+    names: tuple[str, ...]
+    """DNS names and IP addresses that it stands for."""
+    issuer: str
+    not_before: dt.datetime
+    not_after: dt.datetime
+    is_ca: bool
+    can_serve: bool
+    can_dial: bool
+
+    def problem(self, now: dt.datetime | None = None) -> str:
+        """Why it is refused everywhere, whatever it is used for; empty: it is not."""
+        now = now or dt.datetime.now(dt.UTC)
+        if now > self.not_after:
+            return f"it expired on {self.not_after:%Y-%m-%d %H:%M} UTC"
+        if now < self.not_before:
+            return f"it is not valid before {self.not_before:%Y-%m-%d %H:%M} UTC: is the clock of this machine right?"
+        return ""
+
+
+def parse(pem: bytes, source: Path | str) -> Certificate:
+    """The first certificate of a PEM text. Raises CertificateError."""
+    return parse_all(pem, source)[0]
+
+
+def parse_all(pem: bytes, source: Path | str) -> list[Certificate]:
+    """All certificates of a PEM text, at least one. Raises CertificateError."""
+    try:
+        return [_describe(found) for found in x509.load_pem_x509_certificates(pem)]
+    except ValueError:
+        raise CertificateError(f"{source} holds no certificate in PEM form ('-----BEGIN CERTIFICATE-----')") from None
+
+
+def check_pair(pems: Pems, certificate_file: Path | str, key_file: Path | str) -> Certificate:
+    """The certificate, if its key fits and it is valid now. Raises CertificateError."""
+    own = parse(pems.certificate, certificate_file)
+    try:
+        key = serialization.load_pem_private_key(pems.key, None)
+    except TypeError:
+        raise CertificateError(f"the key in {key_file} is locked by a password, which raftmq cannot ask for") from None
+    except ValueError:
+        raise CertificateError(f"{key_file} holds no private key in PEM form") from None
+    if key.public_key() != x509.load_pem_x509_certificate(pems.certificate).public_key():
+        raise CertificateError(f"the key in {key_file} belongs to another certificate than that in {certificate_file}")
+    if problem := own.problem():
+        raise CertificateError(f"the certificate in {certificate_file} cannot be used: {problem}")
+    return own
+
+
+def _describe(found: x509.Certificate) -> Certificate:
+    alternatives = _extension(found, x509.SubjectAlternativeName) or ()
+    constraints = _extension(found, x509.BasicConstraints)
+    uses = _extension(found, x509.ExtendedKeyUsage)  # None: it may be used for everything
+    return Certificate(
+        subject=_common_name(found.subject),
+        names=tuple(str(name.value) for name in alternatives if isinstance(name, x509.DNSName | x509.IPAddress)),
+        issuer=_common_name(found.issuer),
+        not_before=found.not_valid_before_utc,
+        not_after=found.not_valid_after_utc,
+        is_ca=constraints is not None and constraints.ca,
+        can_serve=uses is None or ExtendedKeyUsageOID.SERVER_AUTH in uses,
+        can_dial=uses is None or ExtendedKeyUsageOID.CLIENT_AUTH in uses,
+    )
+
+
+def _common_name(name: x509.Name) -> str:
+    found = name.get_attributes_for_oid(NameOID.COMMON_NAME)
+    return str(found[0].value) if found else ""
+
+
+def _extension(found: x509.Certificate, kind: type[ExtensionT]) -> ExtensionT | None:
+    try:
+        return found.extensions.get_extension_for_class(kind).value
+    except x509.ExtensionNotFound:
+        return None

@@ -1,0 +1,80 @@
+"""What a client needs to connect to a cluster with TLS: whom it trusts, and who it is."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+import grpc
+import grpc.aio
+
+from raftmq.common.tls import Tls
+from raftmq.common.tls.certificates import check_pair, parse_all
+from raftmq.common.tls.pem import CertificateError, Pems, blocks, read
+
+Options = Sequence[tuple[str, int]]
+
+
+def read_tls(tls: Tls) -> Pems:
+    """Raises CertificateError, whose text names the file."""
+    roots = b"" if tls.ca is None else read(Path(tls.ca))
+    if tls.ca is not None:
+        parse_all(roots, Path(tls.ca))
+    if tls.certificate is None:
+        if tls.key is not None:
+            raise CertificateError("a key is given without its certificate")
+        return Pems(roots)
+    certificate_file = Path(tls.certificate)
+    key_file = certificate_file if tls.key is None else Path(tls.key)
+    pems = Pems(roots, read(certificate_file), read(key_file))
+    check_pair(pems, certificate_file, key_file)
+    return pems
+
+
+def read_bundle(file: Path) -> Pems:
+    """What ``raftmq certs client`` writes into one file: a key, its certificate, and the authorities. Without a key all
+    certificates are authorities. Raises CertificateError."""
+    found = blocks(read(file))
+    keys = [pem for label, pem in found if label.endswith("PRIVATE KEY")]
+    certificates = [pem for label, pem in found if label == "CERTIFICATE"]
+    if not certificates:
+        raise CertificateError(f"{file} holds no certificate in PEM form ('-----BEGIN CERTIFICATE-----')")
+    if not keys:
+        return Pems(b"".join(certificates))
+    pems = Pems(b"".join(certificates[1:]), certificates[0], keys[0])
+    check_pair(pems, file, file)
+    return pems
+
+
+def open_channel(address: str, tls: str | os.PathLike[str] | Tls | None, options: Options) -> grpc.aio.Channel:
+    """For programs that speak by the generated stubs. `tls`: as for ``raftmq.connect``. Raises CertificateError."""
+    if tls is None:
+        return grpc.aio.insecure_channel(address, options=options)
+    return Credentials(tls).dial(address, options)
+
+
+class Credentials:
+    """What a client shows and trusts, from files that may be replaced while it runs."""
+
+    def __init__(self, tls: str | os.PathLike[str] | Tls) -> None:
+        """`tls`: files, or one that has everything. Raises CertificateError."""
+        self._tls = tls
+        self.pems = self._read()
+
+    def _read(self) -> Pems:
+        return read_tls(self._tls) if isinstance(self._tls, Tls) else read_bundle(Path(self._tls))
+
+    def refresh(self) -> bool:
+        """Read the files again; whether something new is in them. What cannot be used leaves everything as it was."""
+        try:
+            pems = self._read()
+        except CertificateError:
+            return False
+        is_new, self.pems = pems != self.pems, pems
+        return is_new
+
+    def dial(self, address: str, options: Options) -> grpc.aio.Channel:
+        pems = self.pems
+        credentials = grpc.ssl_channel_credentials(pems.roots or None, pems.key or None, pems.certificate or None)
+        return grpc.aio.secure_channel(address, credentials, options)

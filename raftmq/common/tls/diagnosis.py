@@ -1,0 +1,160 @@
+"""What does a port accept, and why does a connection of a gRPC client to it fail?
+
+A gRPC server answers the first message of a TLS handshake in any case: with one of its own, or, in plain text, with the
+SETTINGS of HTTP/2. It answers the greeting of HTTP/2 only where it accepts plain text, and else closes without a byte.
+So it does, too, where it does not accept a client's certificate. All other reasons can be told from that one by
+Python's ``ssl``, which tells more than gRPC does. The other ports of a node are known by what they do not speak: with
+TLS, gRPC agrees on ``h2`` in the handshake, and they on nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import struct
+import tempfile
+from functools import cache
+from pathlib import Path
+
+from raftmq.common.frozen import frozen
+from raftmq.common.tls.pem import Pems
+
+LOOK_TIMEOUT_S = 2.0
+ASK_TIMEOUT_S = 0.5
+
+GREETING = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
+"""Connection preface and an empty SETTINGS frame of HTTP/2 (RFC 9113, section 3.4)."""
+TLS_ANSWERS = (b"\x16", b"\x15")
+"""First bytes of TLS records: of a handshake, and of an alert."""
+_SETTINGS = b"\x04"
+"""The fourth byte of what gRPC answers to the greeting."""
+_OF_KAFKA = struct.pack(">ihhih", 10, 18, 0, 0, -1)
+"""ApiVersions, which ports for Kafka's clients answer to anybody. They close at once for whatever is no request."""
+
+WRONG_PORT = "something else than gRPC answers there: raftmq's clients take a node's `client_port`"
+
+
+@cache
+def client_hello() -> bytes:
+    """The first message of a TLS handshake."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.set_alpn_protocols(["h2"])
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    try:
+        context.wrap_bio(incoming, outgoing, server_hostname="probe.invalid").do_handshake()
+    except ssl.SSLWantReadError:
+        return outgoing.read()
+    raise AssertionError("a handshake with nobody")
+
+
+def obstacle(host: str, port: int, pems: Pems | None, name: str = "") -> str:
+    """What keeps a client with `pems` (None: one without TLS) from the node at an address, as far as TLS is concerned;
+    empty: nothing, or something else. `name`: what the certificate has to stand for, if not the host. Blocks for some
+    seconds at most: to be called in a thread."""
+    try:
+        if pems is None:
+            return _of_plain_text(host, port)
+        return _of_tls(host, port, pems, name or host)
+    except ssl.SSLCertVerificationError as error:
+        return f"the node's certificate is refused: {error.verify_message}"
+    except ssl.SSLError as error:
+        if error.reason == "WRONG_VERSION_NUMBER":
+            return "the node does not speak TLS at this port: connect without it"
+        return f"TLS fails: {error.reason or error}"
+    except OSError:
+        return ""
+
+
+def speaks_tls(host: str, port: int) -> bool:
+    """Whether the gRPC server at an address accepts TLS. Raises OSError where there is no answer."""
+    if not (answer := _answer(host, port, client_hello())):
+        raise ConnectionResetError
+    return answer[:1] in TLS_ANSWERS
+
+
+def _answer(host: str, port: int, question: bytes) -> bytes:
+    """The first bytes of the answer; empty: the connection was closed without one. Raises OSError."""
+    with socket.create_connection((host, port), LOOK_TIMEOUT_S) as connection:
+        connection.settimeout(LOOK_TIMEOUT_S)
+        connection.sendall(question)
+        try:
+            return connection.recv(len(GREETING))
+        except ConnectionResetError:  # closed before it had read all of the question
+            return b""
+
+
+def _of_plain_text(host: str, port: int) -> str:
+    if _answer(host, port, client_hello())[:1] in TLS_ANSWERS:
+        return "the node speaks TLS at this port: connect with certificates"
+    greeted = _answer(host, port, GREETING)
+    if greeted[3:4] == _SETTINGS:
+        return ""
+    return WRONG_PORT if greeted or _answer(host, port, _OF_KAFKA) else ""
+
+
+def _of_tls(host: str, port: int, pems: Pems, name: str) -> str:
+    context = ssl.create_default_context(cadata=pems.roots.decode("ascii", "replace") or None)
+    context.set_alpn_protocols(["h2"])
+    if pems.key:
+        with tempfile.TemporaryDirectory() as folder:  # readable by this user alone; `ssl` takes files only
+            pair = Path(folder) / "pair.pem"
+            pair.write_bytes(pems.key + pems.certificate)
+            context.load_cert_chain(pair)
+    with (
+        socket.create_connection((host, port), LOOK_TIMEOUT_S) as connection,
+        context.wrap_socket(connection, server_hostname=name) as secured,
+    ):
+        if secured.selected_alpn_protocol() != "h2":
+            return WRONG_PORT
+        # With TLS 1.3 the handshake is over here before the node has looked at this side's certificate.
+        secured.sendall(GREETING)
+        if secured.recv(1):
+            return ""
+    if pems.key:
+        return "the node does not accept this client's certificate: it has to be signed by an authority that it trusts"
+    return "the node asks for a client certificate, and there is none"
+
+
+# -- while a cluster moves from plain text to TLS, or back -------------------------------------------------------------
+
+
+@frozen
+class Accepted:
+    """Nothing: there is no answer, and nothing is known."""
+
+    tls: bool = False
+    plain_text: bool = False
+
+
+async def accepted_at(address: str, timeout_s: float = ASK_TIMEOUT_S) -> Accepted:
+    """What the gRPC server at ``host:port`` accepts. Asks for `timeout_s` at most."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            answer = await _first_byte(address, client_hello())
+            if answer not in TLS_ANSWERS:
+                return Accepted(plain_text=bool(answer))
+            return Accepted(tls=True, plain_text=bool(await _first_byte(address, GREETING)))
+    except OSError:  # TimeoutError, too
+        return Accepted()
+
+
+async def needs_plain_text(address: str) -> bool:
+    """Whether the gRPC server at ``host:port`` answers, and does not speak TLS."""
+    try:
+        async with asyncio.timeout(ASK_TIMEOUT_S):
+            answer = await _first_byte(address, client_hello())
+    except OSError:
+        return False
+    return bool(answer) and answer not in TLS_ANSWERS
+
+
+async def _first_byte(address: str, question: bytes) -> bytes:
+    """Empty: the connection was closed without an answer."""
+    host, _, port = address.rpartition(":")
+    reader, writer = await asyncio.open_connection(host.strip("[]"), int(port))
+    try:
+        writer.write(question)
+        return await reader.read(1)
+    finally:
+        writer.transport.abort()

@@ -1,0 +1,54 @@
+"""Certificates and keys as files have them: PEM. Reading them takes a library that is slow to import, and stands in
+``certificates``: nodes and clients without TLS do not need it."""
+
+from __future__ import annotations
+
+import re
+import stat
+from pathlib import Path
+
+from raftmq.common.frozen import frozen
+
+FILE_BYTES_MAX = 1024 * 1024
+
+_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----.+?-----END \1-----\n?", re.DOTALL)
+
+
+class CertificateError(Exception):
+    """A certificate, a key or the file of one cannot be used. The text names the file and what to do."""
+
+
+@frozen
+class Pems:
+    """What one end of a connection needs, as PEM."""
+
+    roots: bytes
+    """Authorities whose certificates are accepted; empty: those that the system trusts."""
+    certificate: bytes = b""
+    """Its own, followed by those between it and the root, if there are any."""
+    key: bytes = b""
+
+
+def read(path: Path) -> bytes:
+    """Raises CertificateError."""
+    try:
+        with path.open("rb") as file:
+            data = file.read(FILE_BYTES_MAX + 1)
+    except OSError as error:
+        raise CertificateError(f"{path} cannot be read: {error.strerror}") from None
+    if len(data) > FILE_BYTES_MAX:
+        raise CertificateError(f"{path} has more than {FILE_BYTES_MAX} bytes: it holds no certificate")
+    return data
+
+
+def blocks(data: bytes) -> list[tuple[str, bytes]]:
+    """The (label, text) of each PEM block, in order."""
+    return [(found[1].decode(), found[0].rstrip(b"\n") + b"\n") for found in _BLOCK.finditer(data)]
+
+
+def is_exposed(key_file: Path) -> bool:
+    """Users of this machine who are neither the owner nor in the file's group can read the key."""
+    try:
+        return bool(key_file.stat().st_mode & stat.S_IROTH)
+    except OSError:
+        return False

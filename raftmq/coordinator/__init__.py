@@ -1,1 +1,0 @@
-"""Coordinates the consumer groups whose Raft group this node leads. See README.md of raftmq/consumer_groups."""

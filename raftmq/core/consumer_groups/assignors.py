@@ -1,0 +1,197 @@
+"""Who is to read what: pure functions from members, topics and what was before to the next assignment.
+
+Whatever the assignor: every partition that somebody reads is assigned, only to members that read its topic, and no
+member has two partitions more than another one that could have one of them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from heapq import heapify, heappop, heappush
+
+from raftmq.core.consumer_groups.types import Assignor, Member, TopicMetadata, TopicPartition
+
+Assignment = dict[TopicPartition, str]
+"""The member id for each partition; one that nobody reads is left out."""
+_Place = tuple[tuple[str, ...], str]
+"""Members that read the same topics, and a rack: those of them that are in it."""
+_Near = defaultdict[_Place, defaultdict[frozenset[str], list[TopicPartition]]]
+"""What each place has that is near it, by the racks that it is near."""
+
+
+def assign(
+    assignor: Assignor, members: Sequence[Member], topics: Iterable[TopicMetadata], before: Mapping[TopicPartition, str]
+) -> Assignment:
+    """The assignment for `members`. `before`: the last one; members that are gone may be in it."""
+    assignment = _Assignment(members, topics)
+    if assignor is Assignor.UNIFORM:
+        assignment.fill()
+        assignment.level()
+        return assignment.assigned
+    if assignor is Assignor.RACK_AWARE:
+        assignment.keep({key: member for key, member in before.items() if assignment.is_near(key, member)})
+        assignment.fill_near()
+    assignment.keep(before)
+    assignment.fill_near()
+    assignment.fill()
+    assignment.level()
+    return assignment.assigned
+
+
+class _Assignment:
+    """An assignment in the making. Orders are fixed: by topic id, partition and member id."""
+
+    def __init__(self, members: Sequence[Member], topics: Iterable[TopicMetadata]) -> None:
+        self.assigned: Assignment = {}
+        self._members = {member.member_id: member for member in sorted(members, key=lambda member: member.member_id)}
+        self._racks: dict[TopicPartition, frozenset[str]] = {}
+        self._readers: dict[TopicPartition, tuple[str, ...]] = {}
+        for topic in sorted(topics, key=lambda topic: topic.topic_id):
+            readers = tuple(name for name, member in self._members.items() if topic.name in member.topics)
+            for key in topic.every() if readers else []:
+                self._readers[key] = readers
+                self._racks[key] = topic.racks[key.partition] if key.partition < len(topic.racks) else frozenset()
+        self._load = dict.fromkeys(self._members, 0)
+        self._places: dict[_Place, list[str]] = {}
+        self._most = _quotas(self._readers.values())
+
+    def is_near(self, key: TopicPartition, member_id: str) -> bool:
+        """The member is in a rack that holds a replica."""
+        member = self._members.get(member_id)
+        return member is not None and bool(member.rack) and member.rack in self._racks.get(key, frozenset())
+
+    def keep(self, before: Mapping[TopicPartition, str]) -> None:
+        """Leave with each member what it had, as far as it may have it, and as much as it may have.
+
+        At first nobody keeps more than the lesser share. Then those that have more keep one more, as long as there are
+        greater shares.
+        """
+        extra: list[tuple[TopicPartition, str]] = []
+        above: dict[tuple[str, ...], int] = {}
+        for key in sorted(before, key=lambda key: (not self.is_near(key, before[key]), key)):
+            member_id = before[key]
+            readers = self._readers.get(key, ())
+            if key in self.assigned or member_id not in readers:
+                continue
+            least, greater = self._most[readers]
+            if self._load[member_id] < least:
+                self._give(key, member_id)
+            elif self._load[member_id] == least and greater:
+                extra.append((key, member_id))
+        for key, member_id in extra:
+            readers = self._readers[key]
+            least, greater = self._most[readers]
+            if readers not in above:
+                above[readers] = sum(self._load[reader] > least for reader in readers)
+            if self._load[member_id] == least and above[readers] < greater:
+                self._give(key, member_id)
+                above[readers] += 1
+
+    def fill_near(self) -> None:
+        """As much of what is left as possible to members near it, without taking anything near from them.
+
+        Where those are full, one of them may have something that another one is near too, which makes room: paths that
+        augment a matching (Berge), over racks instead of members, because members of one rack are near the same. Where
+        all members read the same topics that is the most that can be near, unless those who keep the greater shares
+        stand in the way.
+        """
+        held: _Near = defaultdict(lambda: defaultdict(list))
+        for key, owner in self.assigned.items():
+            if self.is_near(key, owner):
+                held[self._readers[key], self._members[owner].rack][self._racks[key]].append(key)
+        exhausted: set[_Place] = set()
+        for key in [key for key, racks in self._racks.items() if racks and key not in self.assigned]:
+            self._give_near(key, held, exhausted)
+
+    def _give_near(self, key: TopicPartition, held: _Near, exhausted: set[_Place]) -> None:
+        """`exhausted`: from where no path leads to room; none will later, because no path leads there any more."""
+        readers = self._readers[key]
+        came: dict[str, tuple[str, frozenset[str]] | None] = {
+            rack: None for rack in sorted(self._racks[key]) if (readers, rack) not in exhausted
+        }
+        queue = deque(came)
+        while queue:
+            rack = queue.popleft()
+            if member_id := self._with_room(readers, rack):
+                break
+            for racks, keys in held[readers, rack].items():
+                for other in sorted(racks) if keys else []:
+                    if other not in came and (readers, other) not in exhausted:
+                        came[other] = rack, racks
+                        queue.append(other)
+        else:
+            exhausted |= {(readers, rack) for rack in came}
+            return
+        self._load[member_id] += 1
+        while step := came[rack]:
+            before, racks = step
+            moved = held[readers, before][racks].pop()
+            held[readers, rack][racks].append(moved)
+            self.assigned[moved], member_id, rack = member_id, self.assigned[moved], before
+        self.assigned[key] = member_id
+        held[readers, rack][self._racks[key]].append(key)
+
+    def _with_room(self, readers: tuple[str, ...], rack: str) -> str | None:
+        """Of the members in a rack the one with the least, if it may have more."""
+        least, greater = self._most[readers]
+        if (readers, rack) not in self._places:
+            self._places[readers, rack] = [reader for reader in readers if self._members[reader].rack == rack]
+        best = min(self._places[readers, rack], key=self._load.__getitem__, default=None)
+        if best is None or self._load[best] > least:
+            return None
+        if self._load[best] == least and sum(self._load[reader] > least for reader in readers) >= greater:
+            return None
+        return best
+
+    def fill(self) -> None:
+        """What is left, each to the reader with the least; what few can read first."""
+        heaps: dict[tuple[str, ...], list[tuple[int, str]]] = {}
+        for key, readers in sorted(self._readers.items(), key=lambda item: (len(item[1]), item[0])):
+            if key in self.assigned:
+                continue
+            if readers not in heaps:
+                heaps[readers] = [(self._load[reader], reader) for reader in readers]
+                heapify(heaps[readers])
+            heap = heaps[readers]
+            while heap[0][0] != self._load[heap[0][1]]:  # another heap has given it something meanwhile
+                _, stale = heappop(heap)
+                heappush(heap, (self._load[stale], stale))
+            _, member_id = heappop(heap)
+            self._give(key, member_id)
+            heappush(heap, (self._load[member_id], member_id))
+
+    def level(self) -> None:
+        """Move single partitions from members that have two more than another reader. Ends: each move takes from the
+        sum of the squares. Where all members read the same topics there is nothing to do."""
+        has_moved = len(set(self._readers.values())) > 1
+        least_of: dict[tuple[str, ...], str] = {}  # until the next move
+        while has_moved:
+            has_moved = False
+            for key, readers in self._readers.items():
+                owner = self.assigned[key]
+                if readers not in least_of:
+                    least_of[readers] = min(readers, key=lambda reader: (self._load[reader], reader))
+                least = least_of[readers]
+                if self._load[owner] >= self._load[least] + 2:
+                    self._load[owner] -= 1
+                    self._give(key, least)
+                    has_moved = True
+                    least_of.clear()
+
+    def _give(self, key: TopicPartition, member_id: str) -> None:
+        self.assigned[key] = member_id
+        self._load[member_id] += 1
+
+
+def _quotas(readers_of: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], tuple[int, int]]:
+    """For each set of readers: the lesser share, and how many members get one more, if they shared what they all read
+    by themselves. Where sets differ and overlap it is a first guess, which ``level`` corrects."""
+    counts = Counter(readers_of)
+    total = sum(counts.values())
+    everybody = {reader for readers in counts for reader in readers}
+    shares: dict[tuple[str, ...], tuple[int, int]] = {}
+    for readers in counts:
+        is_whole = len(counts) == 1 or len(readers) == len(everybody)
+        shares[readers] = divmod(total if is_whole else counts[readers], len(readers))
+    return shares

@@ -1,0 +1,359 @@
+"""Commands of consumer groups: bodies of COMMAND entries. Frozen per version; a new command needs a new version.
+
+One entry holds what came in one pass of the leader's loop. Each change is a request: what becomes of it is decided when
+it is applied, by every replica alike.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import LogIndex, ProducerId
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.core.consumer_groups.types import Assignor, ClassicMembers, Member, Position, TopicMetadata, TopicPartition
+from raftmq.core.records.state import PoisonEntry, parse_strictly
+from raftmq.internal.v1 import groups_pb2, storage_pb2
+
+VERSION = 1
+"""Of everything but what stands at the next one."""
+RESTING_VERSION = 2
+"""Of commands with a group that rests, or is forgotten."""
+CLASSIC_VERSION = 3
+"""Of commands about members that speak Kafka's protocol."""
+REWIND_VERSION = 4
+"""Of commands with a commit that may go back."""
+UNREAD_VERSION = 5
+"""Of commands that delete offsets beside members."""
+TRANSACTION_VERSION = 6
+"""Of commands with a commit in a transaction, or with the end of one."""
+NUMBERED_VERSION = 7
+"""Of commands with an end that has a number."""
+_VERSIONS = range(VERSION, NUMBERED_VERSION + 1)
+
+
+@frozen
+class Join:
+    """Also of one that is a member already, with other topics or settings. `assignor` None: the group's own."""
+
+    member: Member
+    assignor: Assignor | None
+    facts: tuple[TopicMetadata, ...]
+
+
+@frozen
+class Leave:
+    member_id: str
+
+
+@frozen
+class Expire:
+    """The member was not heard, or did not give up what it had to."""
+
+    member_id: str
+    reason: str
+
+
+@frozen
+class ConfirmRevocation:
+    """The member, which has heard of `member_epoch`, reads `partitions` no more."""
+
+    member_id: str
+    member_epoch: int
+    partitions: tuple[TopicPartition, ...]
+
+
+@frozen
+class Commit:
+    """`member_id` empty: of a consumer outside of the membership."""
+
+    member_id: str
+    epoch: int
+    offsets: tuple[tuple[TopicPartition, Position], ...]
+    rewind: bool = False
+    """Also what is below the committed offset."""
+    producer_id: ProducerId = ProducerId(0)
+    """It counts once this producer's transaction is committed; 0: at once."""
+    producer_epoch: int = 0
+
+
+@frozen
+class EndTransaction:
+    """What the group has committed in this producer's transaction counts, or is forgotten."""
+
+    producer_id: ProducerId
+    producer_epoch: int
+    """Of the producer from here on."""
+    commit: bool
+    is_new_epoch: bool = False
+    """The transaction was of an earlier epoch: one that is open in this one is the next, and is not meant."""
+    number: int = 0
+    """Tells them apart where the epoch stays: see ``transactions.transaction.End``."""
+
+
+@frozen
+class TopicsChanged:
+    """The topics that members read are these now; those in `deleted` exist no more."""
+
+    facts: tuple[TopicMetadata, ...]
+    deleted: tuple[int, ...]
+
+
+@frozen
+class SetOffsets:
+    offsets: tuple[tuple[TopicPartition, Position], ...]
+
+
+@frozen
+class DeleteOffsets:
+    """`unread_in`: the generation of the group in which no member reads them; 0: the group has to have no members."""
+
+    partitions: tuple[TopicPartition, ...]
+    unread_in: int = 0
+
+
+@frozen
+class DeleteGroup:
+    """The group, and its offsets."""
+
+
+@frozen
+class MarkEmpty:
+    """The group has no members: from here on it counts how long that has been, if it does not yet."""
+
+
+@frozen
+class ExpireGroup:
+    """The group, and its offsets, if it rests since then and has committed nothing after `as_of`. Log ticks."""
+
+    resting_since: int
+    as_of: int
+
+
+@frozen
+class SetClassic:
+    """These are the members that speak Kafka's protocol. None: there are none any more."""
+
+    members: ClassicMembers | None
+
+
+Change = (
+    SetClassic
+    | MarkEmpty
+    | ExpireGroup
+    | Join
+    | Leave
+    | Expire
+    | ConfirmRevocation
+    | Commit
+    | EndTransaction
+    | TopicsChanged
+    | SetOffsets
+    | DeleteOffsets
+    | DeleteGroup
+)
+
+
+@frozen
+class Trim:
+    """Entries before `raft_start` are needed by nobody: what they led to is in the state."""
+
+    raft_start: LogIndex
+
+
+@frozen
+class Changes:
+    """Each with the name of its group."""
+
+    changes: tuple[tuple[str, Change], ...]
+
+
+GroupsCommand = Trim | Changes
+
+
+def version_of(command: GroupsCommand) -> int:
+    """The one version in which `command` may be proposed, once the cluster version allows it."""
+    changes = command.changes if isinstance(command, Changes) else ()
+    if any(isinstance(change, EndTransaction) and change.number for _, change in changes):
+        return NUMBERED_VERSION
+    if any(isinstance(change, EndTransaction) or _is_transactional(change) for _, change in changes):
+        return TRANSACTION_VERSION
+    if any(isinstance(change, DeleteOffsets) and change.unread_in for _, change in changes):
+        return UNREAD_VERSION
+    if any(isinstance(change, Commit) and change.rewind for _, change in changes):
+        return REWIND_VERSION
+    if any(isinstance(change, SetClassic) for _, change in changes):
+        return CLASSIC_VERSION
+    if any(isinstance(change, MarkEmpty | ExpireGroup) for _, change in changes):
+        return RESTING_VERSION
+    return VERSION
+
+
+def _is_transactional(change: Change) -> bool:
+    return isinstance(change, Commit) and change.producer_id > 0
+
+
+def encode(command: GroupsCommand) -> bytes:
+    """The body of `command`, of the version that ``version_of`` says."""
+    match command:
+        case Trim(raft_start):
+            message = groups_pb2.GroupsCommand(trim=storage_pb2.TrimCommand(raft_start=raft_start))
+        case Changes(changes):
+            message = groups_pb2.GroupsCommand(changes=groups_pb2.GroupChanges())
+            for group, change in changes:
+                message.changes.changes.append(_to_proto(group, change))
+    return message.SerializeToString()
+
+
+def decode(body: bytes, version: int) -> GroupsCommand:
+    """The command in an entry's body. Raises PoisonEntry where this version does not understand all of it."""
+    if version not in _VERSIONS:
+        raise PoisonEntry(f"a command of version {version}; this node understands {_VERSIONS[-1]} and must be upgraded")
+    try:
+        command = _read(parse_strictly(groups_pb2.GroupsCommand, body))
+    except ValueError as error:
+        raise PoisonEntry(f"a command that cannot be read: {error}") from None
+    if version != version_of(command):
+        raise PoisonEntry(f"what it says is of version {version_of(command)}, its header says {version}")
+    return command
+
+
+def _read(message: groups_pb2.GroupsCommand) -> GroupsCommand:
+    """Raises ValueError."""
+    match message.WhichOneof("command"):
+        case "trim":
+            return Trim(LogIndex(message.trim.raft_start))
+        case "changes":
+            return Changes(tuple((change.group, _from_proto(change)) for change in message.changes.changes))
+        case _:
+            raise ValueError("a command without content")
+
+
+_CLASSES: dict[str, type[Change]] = {
+    "join": Join,
+    "leave": Leave,
+    "expire": Expire,
+    "confirm": ConfirmRevocation,
+    "commit": Commit,
+    "end_transaction": EndTransaction,
+    "topics_changed": TopicsChanged,
+    "set_offsets": SetOffsets,
+    "delete_offsets": DeleteOffsets,
+    "delete_group": DeleteGroup,
+    "classic": SetClassic,
+    "rest": MarkEmpty,
+    "forget": ExpireGroup,
+}
+"""By their fields in ``GroupChange``."""
+_FIELDS = {cls: name for name, cls in _CLASSES.items()}
+
+
+def _to_proto(group: str, change: Change) -> groups_pb2.GroupChange:
+    content: Any
+    match change:
+        case Join(member, assignor, facts):
+            content = {**to_fields(member), "assignor": assignor or 0, "facts": facts_to_proto(facts)}
+            del content["joined_epoch"]
+        case Commit(member_id, epoch, offsets, rewind, producer_id, producer_epoch):
+            content = groups_pb2.CommitOffsets(
+                member_id=member_id,
+                member_epoch=epoch,
+                offsets=offsets_to_proto(offsets),
+                rewind=rewind,
+                producer_id=producer_id,
+                producer_epoch=producer_epoch,
+            )
+        case TopicsChanged(facts, deleted):
+            content = groups_pb2.TopicsChanged(facts=facts_to_proto(facts), deleted=deleted)
+        case SetOffsets(offsets):
+            content = groups_pb2.SetOffsets(offsets=offsets_to_proto(offsets))
+        case SetClassic(members):
+            content = classic_to_proto(members)
+        case _:
+            content = to_fields(change)
+    return groups_pb2.GroupChange(group=group, **{_FIELDS[type(change)]: content})
+
+
+def _from_proto(message: groups_pb2.GroupChange) -> Change:
+    name = message.WhichOneof("change")
+    if name is None:
+        raise ValueError("a change without content")
+    content = getattr(message, name)
+    match name:
+        case "join":
+            if not content.member_id or not content.topics:
+                raise ValueError("a member without an id or without topics")
+            member = from_message(Member, content, joined_epoch=0)
+            assignor = Assignor(content.assignor) if content.assignor else None
+            return Join(member, assignor, facts_from_proto(content.facts))
+        case "commit":
+            offsets, producer_id = offsets_from_proto(content.offsets), ProducerId(content.producer_id)
+            return Commit(
+                content.member_id, content.member_epoch, offsets, content.rewind, producer_id, content.producer_epoch
+            )
+        case "topics_changed":
+            return TopicsChanged(facts_from_proto(content.facts), tuple(content.deleted))
+        case "set_offsets":
+            return SetOffsets(offsets_from_proto(content.offsets))
+        case "classic":
+            return SetClassic(classic_from_proto(content))
+        case _:
+            return from_message(_CLASSES[name], content)
+
+
+def classic_to_proto(members: ClassicMembers | None) -> groups_pb2.ClassicGroup:
+    return groups_pb2.ClassicGroup.FromString(b"" if members is None else members.content)
+
+
+def classic_from_proto(message: groups_pb2.ClassicGroup) -> ClassicMembers | None:
+    if not message.members:
+        return None
+    names = frozenset(member.member_id for member in message.members)
+    return ClassicMembers(message.generation, names, message.SerializeToString())
+
+
+def facts_to_proto(facts: Iterable[TopicMetadata]) -> list[groups_pb2.TopicFacts]:
+    return [
+        groups_pb2.TopicFacts(
+            name=topic.name,
+            topic_id=topic.topic_id,
+            partitions=topic.partitions,
+            racks=[groups_pb2.PartitionRacks(racks=sorted(racks)) for racks in topic.racks],
+        )
+        for topic in facts
+    ]
+
+
+def facts_from_proto(messages: Iterable[groups_pb2.TopicFacts]) -> tuple[TopicMetadata, ...]:
+    return tuple(
+        from_message(TopicMetadata, message, racks=tuple(frozenset(racks.racks) for racks in message.racks))
+        for message in messages
+    )
+
+
+def key_to_proto(key: TopicPartition) -> groups_pb2.PartitionKey:
+    return groups_pb2.PartitionKey(topic_id=key.topic_id, partition=key.partition)
+
+
+def key_from_proto(message: groups_pb2.PartitionKey) -> TopicPartition:
+    return TopicPartition(message.topic_id, message.partition)
+
+
+def offsets_to_proto(offsets: Iterable[tuple[TopicPartition, Position]]) -> list[groups_pb2.OffsetToSet]:
+    return [
+        groups_pb2.OffsetToSet(
+            partition=key_to_proto(key),
+            offset=position.offset,
+            metadata=position.metadata,
+            leader_epoch=position.leader_epoch,
+        )
+        for key, position in offsets
+    ]
+
+
+def offsets_from_proto(messages: Iterable[groups_pb2.OffsetToSet]) -> tuple[tuple[TopicPartition, Position], ...]:
+    return tuple(
+        (key_from_proto(message.partition), Position(message.offset, message.metadata, message.leader_epoch))
+        for message in messages
+    )

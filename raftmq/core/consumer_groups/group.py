@@ -1,0 +1,430 @@
+"""One consumer group: how it gets from one assignment to the next without two members ever reading one partition.
+
+Each partition has a *target*, the member that is to read it, and at most one *owner*, the member that may read it now.
+
+    change of members or topics ──> epoch + 1, new targets
+    owner is the target             it reads on, and notices nothing
+    owner is not the target         it has to give the partition up: it stops, then confirms ──> no owner
+    no owner                        the target owns it at once, since this epoch
+
+No member waits for one that owns nothing of its target. Members learn of it by heartbeats; nothing is written for that.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from raftmq.common.ids import ProducerId
+from raftmq.core.consumer_groups.assignors import Assignment, assign
+from raftmq.core.consumer_groups.commands import Commit
+from raftmq.core.consumer_groups.pending import PendingOffsets
+from raftmq.core.consumer_groups.subscriptions import subscribes
+from raftmq.core.consumer_groups.types import (
+    Assignor,
+    ClassicMembers,
+    Member,
+    OffsetAndMetadata,
+    Ownership,
+    Position,
+    TopicMetadata,
+    TopicPartition,
+)
+from raftmq.errors import (
+    FencedMember,
+    GroupNotEmpty,
+    NotReady,
+    PreconditionFailed,
+    RaftmqError,
+    StaleMember,
+    UnknownMember,
+)
+
+MEMBERS_MAX = 1_000
+OFFSETS_MAX = 20_000
+SUBSCRIPTIONS_MAX = 10_000
+"""Names of topics, over all members: all of them are written anew whenever a member comes or goes."""
+METADATA_BYTES_MAX = 4 << 20
+"""Of one group. Every replica holds them in memory."""
+
+
+class ConsumerGroup:
+    """Not thread-safe. Whatever raises has changed nothing.
+
+    Invariants: `owners` and `target` name members only; a partition has one owner; once no member has anything to give
+    up, owners are targets.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.is_new = True
+        """No change of it was applied yet."""
+        self.epoch = 0
+        """Grows with every change of who should read what."""
+        self.resting_since = 0
+        """Log tick since which it is known to have no members; 0: it is not."""
+        self.assignor = Assignor.STICKY
+        self.facts: dict[str, TopicMetadata] = {}
+        """Topics that members read, by name, as far as they exist."""
+        self.members: dict[str, Member] = {}
+        self.classic: ClassicMembers | None = None
+        """Members that speak Kafka's protocol, and assign partitions themselves. A group has them or `members`."""
+        self.owners: dict[TopicPartition, Ownership] = {}
+        self.target: Assignment = {}
+        self.offsets: dict[TopicPartition, OffsetAndMetadata] = {}
+        self.pending = PendingOffsets()
+        """What open transactions have committed: it does not count yet."""
+        self._views: dict[str, tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]] = {}
+        self._shares: Counter[str] = Counter()
+        """How many partitions each member is to read, as of `_views`."""
+
+    @property
+    def is_forgettable(self) -> bool:
+        """There is nothing in it that anybody could ask for."""
+        return not self.members and not self.offsets and not self.pending and self.classic is None
+
+    @property
+    def size(self) -> int:
+        """How many members it has, of whichever protocol."""
+        return len(self.members) if self.classic is None else len(self.classic.member_ids)
+
+    @property
+    def generation(self) -> int:
+        """Another one whenever a member comes or goes, or reads other topics."""
+        return self.epoch if self.classic is None else self.classic.generation
+
+    def reads(self, topic_id: int, name: str) -> bool:
+        """Whether a member subscribes to the topic, or has yet to give up a partition of it."""
+        if self.classic is not None:
+            return subscribes(self.classic, name)
+        is_owned = any(key.topic_id == topic_id for key in self.owners)
+        return is_owned or any(name in member.topics for member in self.members.values())
+
+    # -- assignments ------------------------------------------------------------------------------------------------
+
+    def assigned(self, member_id: str) -> tuple[TopicPartition, ...]:
+        """What the member may read."""
+        return self._view(member_id)[0]
+
+    def revoking(self, member_id: str) -> tuple[TopicPartition, ...]:
+        """What the member has to give up, and has not confirmed yet."""
+        return self._view(member_id)[1]
+
+    def is_settled(self, member_id: str) -> bool:
+        """The member has all that it is to have, and nothing to give up."""
+        assigned, revoking = self._view(member_id)
+        return len(assigned) == self._shares[member_id] and not revoking
+
+    def member(self, member_id: str, instance_id: str = "") -> Member:
+        """Raises UnknownMember, or FencedMember where another one goes by `instance_id` now."""
+        found = self.members.get(member_id)
+        if found is not None:
+            return found
+        if instance_id and any(member.instance_id == instance_id for member in self.members.values()):
+            raise FencedMember(f"another member of group {self.name} goes by this instance id now", field="instance_id")
+        raise UnknownMember(
+            f"group {self.name} has no such member (any more): its session expired, or it left", field="member_id"
+        )
+
+    def _view(self, member_id: str) -> tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]:
+        if not self._views:
+            mine: dict[str, tuple[list[TopicPartition], list[TopicPartition]]] = {}
+            for key, owner in sorted(self.owners.items()):
+                keeps, gives_up = mine.setdefault(owner.member_id, ([], []))
+                (keeps if self.target.get(key) == owner.member_id else gives_up).append(key)
+            self._views = {member: (tuple(keeps), tuple(gives_up)) for member, (keeps, gives_up) in mine.items()}
+            self._shares = Counter(self.target.values())
+        return self._views.get(member_id, ((), ()))
+
+    # -- members ---------------------------------------------------------------------------------------------------
+
+    def join(self, member: Member, assignor: Assignor | None, facts: Iterable[TopicMetadata]) -> None:
+        """Add `member`, or give a present one other topics or settings. `assignor`: None keeps the present one.
+
+        A member with an instance id replaces the one that has it. Raises PreconditionFailed where the group is full, or
+        has members that speak Kafka's protocol.
+        """
+        if self.classic is not None:
+            raise PreconditionFailed(
+                f"group {self.name} has members that speak Kafka's protocol: both would read everything", field="group"
+            )
+        known = self.members.get(member.member_id)
+        holder = known or self._holder_of(member.instance_id)
+        if holder is None and len(self.members) >= MEMBERS_MAX:
+            raise PreconditionFailed(f"group {self.name} has {MEMBERS_MAX} members, which is the most", field="group")
+        joined = self.epoch + 1 if known is None else known.joined_epoch
+        member = replace(member, topics=tuple(sorted(set(member.topics))), joined_epoch=joined)
+        chosen = assignor or self.assignor
+        before = dict(self.facts)
+        self._know(facts)
+        if known == member and chosen is self.assignor and self.facts == before:
+            return
+        self.resting_since = 0
+        if holder is not None and known is None:
+            self._succeed(holder.member_id, member.member_id)
+        self.members[member.member_id] = member
+        self.assignor = chosen
+        self._assign()
+
+    def expect_room(self, member: Member) -> None:
+        """For what `member` subscribes to. Raises PreconditionFailed."""
+        others = sum(len(member_.topics) for name, member_ in self.members.items() if name != member.member_id)
+        if others + len(member.topics) > SUBSCRIPTIONS_MAX:
+            raise PreconditionFailed(
+                f"the members of group {self.name} subscribe to {others} topics in all, at most {SUBSCRIPTIONS_MAX} "
+                f"together with this one's {len(member.topics)}",
+                field="topics",
+            )
+
+    def leave(self, member_id: str) -> None:
+        """The member has left, or has expired. Raises UnknownMember."""
+        self.member(member_id)
+        del self.members[member_id]
+        self._assign()
+
+    def confirm(self, member_id: str, epoch: int, partitions: Iterable[TopicPartition]) -> None:
+        """The member, which has heard of `epoch`, reads `partitions` no more. What it is not to give up is passed over,
+        and what it is to give up since a later epoch: it may have been given it back between. Raises UnknownMember.
+        """
+        self.member(member_id)
+        mine = set(self.revoking(member_id))
+        for key in partitions:
+            if key in mine and self.owners[key].revoked <= epoch:
+                mine.discard(key)
+                del self.owners[key]
+        self._settle()
+
+    def topics_changed(self, facts: Iterable[TopicMetadata], deleted: Iterable[int]) -> list[TopicPartition]:
+        """Topics are these now; returns those whose offsets went with the topics `deleted`."""
+        before = dict(self.facts)
+        self.facts = {}
+        self._know(facts)
+        gone = set(deleted)
+        lost = sorted(key for key in self.offsets if key.topic_id in gone)
+        for key in lost:
+            del self.offsets[key]
+        self.pending.forget([key for key in self.pending if key.topic_id in gone])
+        self.owners = {key: owner for key, owner in self.owners.items() if key.topic_id not in gone}
+        self._views = {}  # a topic that nobody reads any more is in no facts, but may still have an owner
+        if self.facts != before:
+            self._assign()
+        return lost
+
+    def begin_added(self, before: Mapping[str, TopicMetadata], log_tick: int, wall_ms: int) -> list[TopicPartition]:
+        """Begin at the first record of partitions that topics have got which the group read `before`; returns them.
+
+        With start "latest" a member would otherwise skip what was sent to them before it was assigned them. Topics get
+        partitions only from cluster version 8 on: earlier nodes, which know nothing of this, never have to apply it.
+        """
+        added = [
+            key
+            for name, topic in self.facts.items()
+            if (known := before.get(name)) is not None and known.topic_id == topic.topic_id
+            for key in topic.every()[known.partitions :]
+            if key not in self.offsets
+        ]
+        for key in added:
+            self.offsets[key] = OffsetAndMetadata(Position(0), log_tick, wall_ms)
+        return added
+
+    def _holder_of(self, instance_id: str) -> Member | None:
+        """The first by id: a member that joins once more may take the instance id of another one, and the order of
+        `members` is not the same on all replicas."""
+        held = (member for member in self.members.values() if member.instance_id == instance_id)
+        return min(held, key=lambda one: one.member_id, default=None) if instance_id else None
+
+    def _succeed(self, old: str, new: str) -> None:
+        """`new` takes over everything that `old` had, which is no member any more."""
+        del self.members[old]
+        since = self.epoch + 1
+        for key, owner in self.owners.items():
+            if owner.member_id == old:
+                self.owners[key] = Ownership(new, since)
+        for key, member_id in self.target.items():
+            if member_id == old:
+                self.target[key] = new
+
+    def _know(self, facts: Iterable[TopicMetadata]) -> None:
+        for topic in facts:
+            self.facts[topic.name] = topic
+
+    def _assign(self) -> None:
+        """Members or topics are others."""
+        self.epoch += 1
+        read = {name for member in self.members.values() for name in member.topics}
+        self.facts = {name: topic for name, topic in sorted(self.facts.items()) if name in read}
+        members = [member for _, member in sorted(self.members.items())]
+        # What is owned counts, and what is promised, where nobody owns it: a member that was to get it loses nothing.
+        before = {**self.target, **{key: owner.member_id for key, owner in self.owners.items()}}
+        self.target = assign(self.assignor, members, self.facts.values(), before)
+        self._settle()
+
+    def _settle(self) -> None:
+        """Let go of what has no member any more, and give what nobody owns to its target."""
+        kept: dict[TopicPartition, Ownership] = {}
+        for key, owner in self.owners.items():
+            if owner.member_id not in self.members:
+                continue
+            if self.target.get(key) == owner.member_id:
+                kept[key] = owner if owner.revoked == 0 else replace(owner, revoked=0)
+            else:
+                kept[key] = owner if owner.revoked else replace(owner, revoked=self.epoch)
+        for key, member_id in sorted(self.target.items()):
+            if key not in kept:
+                kept[key] = Ownership(member_id, self.epoch)
+        self.owners = kept
+        self._views = {}
+
+    # -- offsets ---------------------------------------------------------------------------------------------------
+
+    def commit(self, change: Commit, log_tick: int, wall_ms: int) -> list[RaftmqError | None]:
+        """For each offset: committed (None), or why not. Raises UnknownMember, StaleMember or GroupNotEmpty where none
+        is."""
+        member_id, epoch, producer_id = change.member_id, change.epoch, change.producer_id
+        self.expect_committer(member_id)
+        if self.classic is None and member_id and epoch > self.epoch:
+            raise StaleMember(f"{epoch} is no epoch of group {self.name} yet", field="member_epoch")
+        results: list[RaftmqError | None] = []
+        for key, position in change.offsets:
+            refusal = self._refusal(member_id, epoch, key)
+            if refusal is None:
+                committed = self.offsets.get(key)
+                known = self.pending.of(producer_id).get(key) or (None if committed is None else committed.position)
+                refusal = self._objection(key, known, position, rewind=change.rewind or self.classic is not None)
+            if refusal is None and producer_id:
+                self.pending.put(producer_id, key, position)
+            elif refusal is None:
+                self._count(key, position, log_tick, wall_ms)
+            results.append(refusal)
+        return results
+
+    def _count(self, key: TopicPartition, position: Position, log_tick: int, wall_ms: int) -> None:
+        self.offsets[key] = OffsetAndMetadata(position, log_tick, wall_ms)
+        if self.pending:
+            self.pending.passed(key, position.offset)
+
+    def end_transaction(
+        self, producer_id: ProducerId, log_tick: int, wall_ms: int, *, commit: bool
+    ) -> list[TopicPartition]:
+        """What this producer's transaction has committed counts, or (not `commit`) is forgotten. Returns the partitions
+        whose offsets are others."""
+        taken = self.pending.take(producer_id)
+        if not commit:
+            return []
+        for key, position in taken:
+            self._count(key, position, log_tick, wall_ms)
+        return [key for key, _ in taken]
+
+    def expect_committer(self, member_id: str) -> None:
+        """Whether `member_id` may commit at all; empty: somebody outside. Raises UnknownMember, GroupNotEmpty."""
+        if member_id:
+            if self.classic is None or member_id not in self.classic.member_ids:
+                self.member(member_id)
+        elif self.members or self.classic is not None:
+            raise GroupNotEmpty(f"group {self.name} has members: only they may commit", field="member_id")
+
+    def expect_room_beside(self, wanted: Sequence[tuple[TopicPartition, Position]]) -> None:
+        """For the metadata of offsets. Raises PreconditionFailed."""
+        more = sum(len(position.metadata) for _, position in wanted)
+        if not more:
+            return
+        replaced = {key for key, _ in wanted}
+        kept = sum(len(offset.position.metadata) for key, offset in self.offsets.items() if key not in replaced)
+        kept += self.pending.metadata_size()
+        if kept + more > METADATA_BYTES_MAX:
+            raise PreconditionFailed(
+                f"the offsets of group {self.name} carry {kept} characters of metadata, at most {METADATA_BYTES_MAX} "
+                f"with {more} more",
+                field="offsets",
+            )
+
+    def _refusal(self, member_id: str, epoch: int, key: TopicPartition) -> RaftmqError | None:
+        """Why the member may commit nothing of this partition, if so."""
+        if self.classic is not None:
+            if epoch != self.classic.generation:
+                return StaleMember(f"{epoch} is not the group's generation", field="member_epoch")
+        elif member_id:
+            owner = self.owners.get(key)
+            if owner is None or owner.member_id != member_id:
+                return StaleMember("the member does not read this partition (any more)", field="partition")
+            if epoch < owner.since:
+                return StaleMember(
+                    f"the member reads this partition since epoch {owner.since}, not {epoch}", field="member_epoch"
+                )
+        return None
+
+    def _objection(
+        self, key: TopicPartition, known: Position | None, position: Position, *, rewind: bool
+    ) -> RaftmqError | None:
+        """Why `position` cannot follow the `known` one, if so."""
+        if known is None:
+            may_be_full = len(self.offsets) + len(self.pending) >= OFFSETS_MAX  # some may be in both
+            if may_be_full and key not in self.pending and len(self._keys()) >= OFFSETS_MAX:
+                return PreconditionFailed(f"group {self.name} has {OFFSETS_MAX} offsets, which is the most")
+            return None
+        if position.offset < known.offset and not rewind:
+            return PreconditionFailed(
+                f"offset {known.offset} is committed: only a reset goes back",
+                field="offset",
+                metadata={"committed_offset": str(known.offset)},
+            )
+        return None
+
+    def _keys(self) -> Collection[TopicPartition]:
+        """Partitions of which the group has committed an offset, whether it counts yet or not."""
+        return self.offsets.keys() | set(self.pending) if self.pending else self.offsets.keys()
+
+    def set_offsets(self, wanted: Sequence[tuple[TopicPartition, Position]], log_tick: int, wall_ms: int) -> None:
+        """Whatever they were before, and whatever becomes of open transactions. Raises GroupNotEmpty,
+        PreconditionFailed."""
+        self.expect_empty()
+        if len({*self._keys(), *(key for key, _ in wanted)}) > OFFSETS_MAX:
+            raise PreconditionFailed(f"group {self.name} may have {OFFSETS_MAX} offsets")
+        self.pending.forget(key for key, _ in wanted)
+        for key, position in wanted:
+            self.offsets[key] = OffsetAndMetadata(position, log_tick, wall_ms)
+
+    def delete_offsets(self, partitions: Collection[TopicPartition], unread_in: int = 0) -> None:
+        """Raises GroupNotEmpty."""
+        self.expect_unread(unread_in)
+        for key in partitions:
+            self.offsets.pop(key, None)
+        self.pending.forget(partitions)
+
+    def rest(self, log_tick: int) -> None:
+        """Raises GroupNotEmpty."""
+        self.expect_empty()
+        self.resting_since = self.resting_since or max(1, log_tick)
+
+    def expect_forgotten(self, resting_since: int, as_of: int) -> None:
+        """Nothing was heard of the group between the two. Raises GroupNotEmpty, PreconditionFailed."""
+        self.expect_empty()
+        if self.resting_since != resting_since or self.last_committed > as_of:
+            raise PreconditionFailed(f"group {self.name} was heard of meanwhile", field="group")
+
+    @property
+    def last_committed(self) -> int:
+        """Log tick of its newest offset; 0: it has none."""
+        return max((committed.log_tick for committed in self.offsets.values()), default=0)
+
+    def expect_unread(self, unread_in: int) -> None:
+        """That members are those of the generation `unread_in`, or that there are none. Raises GroupNotEmpty."""
+        if unread_in != self.generation:
+            self.expect_empty()
+
+    def expect_decided(self) -> None:
+        """Raises NotReady while a transaction is open that has committed offsets here."""
+        if self.pending:
+            raise NotReady(f"a transaction is open that commits offsets of group {self.name}", field="group")
+
+    def expect_empty(self) -> None:
+        """Raises GroupNotEmpty."""
+        if self.size:
+            raise GroupNotEmpty(f"group {self.name} has {self.size} members: stop them first", field="group")
+
+    def set_classic(self, members: ClassicMembers | None) -> None:
+        """Raises GroupNotEmpty where it has members that speak gRPC."""
+        if self.members:
+            raise GroupNotEmpty(f"group {self.name} has members that speak gRPC", field="group")
+        self.classic, self.resting_since = members, 0

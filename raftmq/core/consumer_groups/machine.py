@@ -1,0 +1,334 @@
+"""The state machine of a Raft group of consumer groups: what its committed log, applied in order, amounts to.
+
+Unlike a partition's, this log is of no use once it is applied: everything that it led to is in the derived state. So
+all of it may be trimmed, as far as no replica still has to get it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from raftmq.common.ids import LogIndex, ProducerId, WallMs
+from raftmq.core.consumer_groups import commands, rows
+from raftmq.core.consumer_groups.commands import Change
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.pending import EXPIRY_MS, ProducerEpoch
+from raftmq.core.consumer_groups.types import TopicMetadata, TopicPartition
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.state import PoisonEntry, StateKind, StateMachine, parse_strictly, poison
+from raftmq.errors import PreconditionFailed, RaftmqError, UnknownGroup, UnknownMember
+from raftmq.internal.v1 import storage_pb2
+
+APPLIED_KEY = b""
+GROUPS_MAX = 10_000
+"""Of one coordinator. Every replica holds them in memory."""
+
+StateRow = tuple[StateKind, bytes, bytes | None]
+Result = RaftmqError | list[RaftmqError | None] | None
+"""What became of a change: refused; committed or refused, offset by offset; or done."""
+
+
+class GroupsMachine(StateMachine):
+    """The consumer groups of one coordinator.
+
+    PoisonEntry from `apply` means that the Raft group must stop on this node. The state is as it was before.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.groups: dict[str, ConsumerGroup] = {}
+        self.producers: dict[tuple[str, ProducerId], ProducerEpoch] = {}
+        """Those whose transactions commit offsets in a group, in order of their last use. They outlive the group: what
+        comes late would make it anew."""
+        self._dirty: set[str] = set()
+        self._dirty_offsets: set[tuple[str, TopicPartition]] = set()
+        self._dirty_producers: set[tuple[str, ProducerId]] = set()
+        self._taken_index = LogIndex(0)
+
+    # -- rows ------------------------------------------------------------------------------------------------------
+
+    def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        offsets: list[tuple[bytes, bytes]] = []
+        producers: list[tuple[bytes, bytes]] = []
+        for kind, key, value in stored:
+            if kind is StateKind.CONSUMER_GROUP:
+                group = rows.decode_group(key, value)
+                self.groups[group.name] = group
+            elif kind is StateKind.COMMITTED_OFFSET:
+                offsets.append((key, value))
+            elif kind is StateKind.PENDING_OFFSETS:
+                producers.append((key, value))
+            else:
+                assert (kind, key) == (StateKind.APPLIED, APPLIED_KEY), f"no row of consumer groups: {kind!r} {key!r}"
+                applied = parse_strictly(storage_pb2.AppliedRow, value)
+                self.applied_index = self._taken_index = LogIndex(applied.applied_index)
+                self.log_tick, self.wall_ms = applied.log_tick, WallMs(applied.wall_ms)
+                self.raft_start = LogIndex(max(1, applied.raft_start))
+        rest = offsets or producers
+        assert self.applied_index > 0 or not (self.groups or rest), "consumer groups without an applied row"
+        for key, value in offsets:
+            name, partition = rows.decode_offset_key(key)
+            self.groups[name].offsets[partition] = rows.decode_offset(value)
+        self._restore_producers(producers)
+
+    def _restore_producers(self, stored: Iterable[tuple[bytes, bytes]]) -> None:
+        found: list[tuple[int, tuple[str, ProducerId], ProducerEpoch]] = []
+        for key, value in stored:
+            name, producer_id = rows.decode_producer_key(key)
+            producer, offsets = rows.decode_producer(value)
+            found.append((producer.log_tick, (name, producer_id), producer))
+            for partition, position in offsets:
+                self.groups[name].pending.put(producer_id, partition, position)
+        self.producers = {known: producer for _, known, producer in sorted(found, key=lambda one: one[:2])}
+        for group in self.groups.values():
+            group.pending.changed.clear()
+
+    def take_rows(self) -> list[StateRow]:
+        """Rows that changed since the last call, in order of (kind, key); to be written in one batch."""
+        if self._taken_index == self.applied_index:
+            return []
+        self._taken_index = self.applied_index
+        taken: list[StateRow] = [self._applied_row()]
+        for name in sorted(self._dirty):
+            group = self.groups.get(name)
+            value = None if group is None else rows.encode_group(group)
+            taken.append((StateKind.CONSUMER_GROUP, rows.group_key(name), value))
+        offsets: list[StateRow] = []
+        for name, partition in self._dirty_offsets:
+            group = self.groups.get(name)
+            committed = None if group is None else group.offsets.get(partition)
+            value = None if committed is None else rows.encode_offset(committed)
+            offsets.append((StateKind.COMMITTED_OFFSET, rows.offset_key(name, partition), value))
+        taken += sorted(offsets, key=lambda row: row[1])
+        producers: list[StateRow] = [
+            (StateKind.PENDING_OFFSETS, rows.producer_key(*known), self._encode_producer(known))
+            for known in self._dirty_producers
+        ]
+        taken += sorted(producers, key=lambda row: row[1])
+        self._dirty.clear()
+        self._dirty_offsets.clear()
+        self._dirty_producers.clear()
+        return taken
+
+    def _encode_producer(self, known: tuple[str, ProducerId]) -> bytes | None:
+        """None: it is forgotten."""
+        producer, group = self.producers.get(known), self.groups.get(known[0])
+        if producer is None:
+            return None
+        return rows.encode_producer(producer, {} if group is None else group.pending.of(known[1]))
+
+    def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
+        """Everything that there is, in order of (kind, key): what ``restore`` needs to come to this very state."""
+        groups = sorted((rows.group_key(name), group) for name, group in self.groups.items())
+        offsets = [
+            (rows.offset_key(name, partition), rows.encode_offset(committed))
+            for name, group in self.groups.items()
+            for partition, committed in group.offsets.items()
+        ]
+        producers = [(rows.producer_key(*known), self._encode_producer(known) or b"") for known in self.producers]
+        return [
+            self._applied_row(),
+            *((StateKind.CONSUMER_GROUP, key, rows.encode_group(group)) for key, group in groups),
+            *((StateKind.COMMITTED_OFFSET, key, value) for key, value in sorted(offsets)),
+            *((StateKind.PENDING_OFFSETS, key, value) for key, value in sorted(producers)),
+        ]
+
+    def _applied_row(self) -> tuple[StateKind, bytes, bytes]:
+        applied = storage_pb2.AppliedRow(
+            applied_index=self.applied_index, log_tick=self.log_tick, wall_ms=self.wall_ms, raft_start=self.raft_start
+        )
+        return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
+
+    # -- applying --------------------------------------------------------------------------------------------------
+
+    def apply(self, entry: LogEntry) -> list[Result]:
+        """Apply a committed entry; returns what became of each of its changes. Raises PoisonEntry; nothing has changed
+        then."""
+        assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
+        if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
+            raise poison(entry, "goes back in time")
+        if entry.kind is EntryKind.DATA or entry.base_offset:
+            raise poison(entry, "holds records, which consumer groups never take")
+        command = None
+        if entry.kind is EntryKind.COMMAND:
+            try:
+                command = commands.decode(entry.inline, entry.version)
+            except PoisonEntry as error:
+                raise poison(entry, f"holds {error}") from None
+        # Nothing below can fail.
+        self._forget_producers(entry.log_tick)
+        results: list[Result] = []
+        match command:
+            case commands.Trim(index):
+                self.raft_start = max(self.raft_start, min(index, entry.index))
+            case commands.Changes(changes):
+                results = [self._change(name, change, entry) for name, change in changes]
+        self.applied_index = entry.index
+        self.log_tick = entry.log_tick
+        self.wall_ms = WallMs(entry.wall_ms)
+        return results
+
+    def _change(self, name: str, change: Change, entry: LogEntry) -> Result:
+        """Decide one change. Whatever refuses it has changed nothing."""
+        if isinstance(change, commands.EndTransaction):
+            self._end_transaction(name, change, entry)
+            return None
+        try:
+            self._expect_turn(name, change)
+            group = self._group(name, change)
+            result = self._decide(group, change, entry)
+        except RaftmqError as refusal:
+            return refusal
+        self.groups[name] = group
+        if not isinstance(change, commands.Commit | commands.SetOffsets) or group.is_new:
+            self._dirty.add(name)
+        group.is_new = False
+        self._settle(name, group)
+        return result
+
+    def _settle(self, name: str, group: ConsumerGroup) -> None:
+        """Note what has changed in a group, and whether there is anything left of it."""
+        self._dirty_producers.update((name, producer_id) for producer_id in group.pending.changed)
+        group.pending.changed.clear()
+        if group.is_forgettable:
+            del self.groups[name]
+            self._dirty.add(name)
+
+    # -- transactions ----------------------------------------------------------------------------------------------
+
+    def _expect_turn(self, name: str, change: Change) -> None:
+        """Raises FencedProducer, NotReady where a commit belongs to no transaction that is open now."""
+        if not isinstance(change, commands.Commit) or not change.producer_id:
+            return
+        known = self.producers.get((name, change.producer_id))
+        if known is not None:
+            known.expect_turn(change.producer_epoch, is_open=self._is_open(name, change.producer_id))
+
+    def _is_open(self, name: str, producer_id: ProducerId) -> bool:
+        group = self.groups.get(name)
+        return group is not None and bool(group.pending.of(producer_id))
+
+    def _use(self, name: str, producer_id: ProducerId, epoch: int, entry: LogEntry, number: int = 0) -> None:
+        """`number`: of the end that the entry brings."""
+        known = self.producers.pop((name, producer_id), None)
+        last_end = known.last_end if known is not None and known.epoch == epoch else 0
+        self.producers[name, producer_id] = ProducerEpoch(epoch, entry.log_tick, number or last_end)
+        self._dirty_producers.add((name, producer_id))
+
+    def _end_transaction(self, name: str, end: commands.EndTransaction, entry: LogEntry) -> None:
+        """Nothing changes if this end is known. Where the group is gone, its producer is remembered all the same."""
+        producer_id, group = end.producer_id, self.groups.get(name)
+        known = self.producers.get((name, producer_id))
+        is_open = self._is_open(name, producer_id)
+        if known and known.knows_end(
+            end.producer_epoch, is_new_epoch=end.is_new_epoch, number=end.number, is_open=is_open
+        ):
+            return
+        self._use(name, producer_id, end.producer_epoch, entry, end.number)
+        if group is not None:
+            counting = group.end_transaction(producer_id, entry.log_tick, entry.wall_ms, commit=end.commit)
+            self._dirty_offsets.update((name, key) for key in counting)
+            self._settle(name, group)
+
+    def _forget_producers(self, log_tick: int) -> None:
+        """Those that were not used for long, unless they have a transaction open."""
+        gone: list[tuple[str, ProducerId]] = []
+        for known, producer in self.producers.items():
+            if log_tick - producer.log_tick < EXPIRY_MS:
+                break
+            if not self._is_open(*known):
+                gone.append(known)
+        for known in gone:
+            del self.producers[known]
+            self._dirty_producers.add(known)
+
+    # -- groups ----------------------------------------------------------------------------------------------------
+
+    def _group(self, name: str, change: Change) -> ConsumerGroup:
+        known = self.groups.get(name)
+        if known is not None:
+            return known
+        match change:
+            case commands.Join() | commands.SetOffsets() | commands.SetClassic() | commands.Commit(member_id=""):
+                if len(self.groups) >= GROUPS_MAX:
+                    raise PreconditionFailed(f"its coordinator has {GROUPS_MAX} groups: no more", field="group")
+                return ConsumerGroup(name)
+            case commands.Commit() | commands.ConfirmRevocation() | commands.Leave():
+                raise UnknownMember(f"group {name} has no members", field="member_id")
+            case _:
+                raise UnknownGroup(f"there is no group {name}", field="group")
+
+    def expect_possible(self, name: str, change: Change) -> None:
+        """Raises what `change` would be refused with as a whole, were it applied now; and what is too much for replicas
+        to hold, which is a limit of the coordinator, not of the log: those who ask at once may get past it together."""
+        if isinstance(change, commands.EndTransaction):
+            return
+        self._expect_turn(name, change)
+        group = self._group(name, change)
+        match change:
+            case commands.Join(member):
+                group.expect_room(member)
+            case commands.Leave(member_id) | commands.Expire(member_id) | commands.ConfirmRevocation(member_id):
+                group.member(member_id)
+            case commands.Commit(member_id, _, offsets):
+                group.expect_committer(member_id)
+                group.expect_room_beside(offsets)
+            case commands.SetOffsets(offsets):
+                group.expect_empty()
+                group.expect_room_beside(offsets)
+            case commands.DeleteOffsets(_, unread_in):
+                group.expect_unread(unread_in)
+            case commands.DeleteGroup() | commands.MarkEmpty() | commands.ExpireGroup():
+                group.expect_empty()
+                if not isinstance(change, commands.MarkEmpty):
+                    group.expect_decided()
+
+    def _decide(self, group: ConsumerGroup, change: Change, entry: LogEntry) -> Result:
+        match change:
+            case commands.Join(member, assignor, facts):
+                before = dict(group.facts)
+                group.join(member, assignor, facts)
+                self._begin_added(group, before, entry)
+            case commands.Leave(member_id) | commands.Expire(member_id):
+                group.leave(member_id)
+            case commands.ConfirmRevocation(member_id, epoch, partitions):
+                group.confirm(member_id, epoch, partitions)
+            case commands.Commit():
+                return self._commit(group, change, entry)
+            case commands.TopicsChanged(facts, deleted):
+                before = dict(group.facts)
+                lost = group.topics_changed(facts, deleted)
+                self._dirty_offsets.update((group.name, key) for key in lost)
+                self._begin_added(group, before, entry)
+            case commands.SetOffsets(offsets):
+                group.set_offsets(offsets, entry.log_tick, entry.wall_ms)
+                self._dirty_offsets.update((group.name, key) for key, _ in offsets)
+            case commands.DeleteOffsets(partitions, unread_in):
+                group.delete_offsets(partitions, unread_in)
+                self._dirty_offsets.update((group.name, key) for key in partitions)
+            case commands.SetClassic(members):
+                group.set_classic(members)
+            case commands.MarkEmpty():
+                group.rest(entry.log_tick)
+            case commands.DeleteGroup() | commands.ExpireGroup():
+                group.expect_empty()
+                group.expect_decided()
+                if isinstance(change, commands.ExpireGroup):
+                    group.expect_forgotten(change.resting_since, change.as_of)
+                self._dirty_offsets.update((group.name, key) for key in group.offsets)
+                group.offsets.clear()
+        return None
+
+    def _commit(self, group: ConsumerGroup, change: commands.Commit, entry: LogEntry) -> Result:
+        results = group.commit(change, entry.log_tick, entry.wall_ms)
+        committed = [key for (key, _), refusal in zip(change.offsets, results, strict=True) if refusal is None]
+        if not change.producer_id:
+            self._dirty_offsets.update((group.name, key) for key in committed)
+        elif committed:
+            self._use(group.name, change.producer_id, change.producer_epoch, entry)
+        return results
+
+    def _begin_added(self, group: ConsumerGroup, before: Mapping[str, TopicMetadata], entry: LogEntry) -> None:
+        added = group.begin_added(before, entry.log_tick, entry.wall_ms)
+        self._dirty_offsets.update((group.name, key) for key in added)

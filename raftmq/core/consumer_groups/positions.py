@@ -1,0 +1,75 @@
+"""How far the consumer groups of one coordinator have come, partition by partition: for whoever keeps the records."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from types import MappingProxyType
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import Offset
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.types import TopicPartition
+
+LEFT = Offset(2**63 - 1)
+"""Where a group is that reads a partition no more: never behind."""
+
+
+@frozen
+class Consumers:
+    """The consumer groups of one partition."""
+
+    lowest: Offset | None = None
+    """The lowest committed offset, whether it counts already or is a matter of an open transaction; None: there is
+    none."""
+    is_awaited: bool = False
+    """A group reads the partition, and has committed nothing of it yet."""
+    lowest_group: str = ""
+    """The group that is furthest behind, the first by name; empty: none, or its name is not known."""
+    slowest: Offset | None = None
+    """As `lowest`, but groups whose members read other topics by now are at `LEFT`. None: that is the same."""
+
+    @property
+    def behind(self) -> Offset | None:
+        """Where the group is that is furthest behind. None: there is none."""
+        return self.lowest if self.slowest is None else self.slowest
+
+
+NOBODY = Consumers()
+
+
+def consumers_of(
+    groups: Iterable[ConsumerGroup], topic_ids: Collection[int], names: Mapping[int, str] = MappingProxyType({})
+) -> dict[TopicPartition, Consumers]:
+    """Of partitions of these topics that a group has committed an offset of, or reads. `names`: of the topics; without
+    them no group has left one."""
+    found: dict[TopicPartition, Consumers] = {}
+    for group in sorted(groups, key=lambda group: group.name):
+        left = {at for at in topic_ids if at in names and group.size and not group.reads(at, names[at])}
+        for key, offset in _lowest_offsets(group):
+            if key.topic_id in topic_ids:
+                its = Consumers(offset, slowest=LEFT) if key.topic_id in left else Consumers(offset, False, group.name)
+                found[key] = joined(found.get(key, NOBODY), its)
+        for topic in group.facts.values():
+            if topic.topic_id in topic_ids:
+                for key in topic.every():
+                    if key not in group.offsets and key not in group.pending:
+                        found[key] = joined(found.get(key, NOBODY), Consumers(is_awaited=True))
+    return found
+
+
+def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offset]]:
+    """Where the group may begin in each partition that it has committed an offset of."""
+    pending = group.pending
+    for key, committed in group.offsets.items():
+        offset = committed.position.offset
+        yield key, Offset(min(offset, pending.lowest(key)) if key in pending else offset)
+    yield from ((key, Offset(pending.lowest(key))) for key in pending if key not in group.offsets)
+
+
+def joined(one: Consumers, other: Consumers) -> Consumers:
+    """Of both groups, or of the groups of both coordinators."""
+    lowest = min((each.lowest for each in (one, other) if each.lowest is not None), default=None)
+    behind = [each for each in (one, other) if each.behind is not None]
+    last = min(behind, key=lambda each: each.behind or 0, default=NOBODY)
+    slowest = None if last.behind == lowest else last.behind
+    return Consumers(lowest, one.is_awaited or other.is_awaited, last.lowest_group, slowest)

@@ -1,0 +1,137 @@
+"""Which bindings of one exchange fit a record: compiled once, so that a record does not look at every binding.
+
+    DIRECT    a dictionary by routing key
+    FANOUT    nothing to look at
+    TOPIC     a trie of words, walked over once by the set of places where the key so far may have led to
+    HEADERS   each binding's headers, looked up in the record's
+
+A topic exchange's pattern has words between dots; ``*`` stands for one word, ``#`` for none or more. The empty key has
+no words (AMQP 0-9-1, 3.1.3.3). The set of places never has more than the trie has nodes, whatever the key: there is no
+backtracking that a key could be made to provoke.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import count
+
+from raftmq.core.metadata.exchanges import Binding, Bindings, ExchangeKind, ExchangeRecord
+
+ONE, ANY_NUMBER = "*", "#"
+
+Headers = Mapping[str, Collection[bytes]]
+"""A record's headers: the values of each name."""
+
+
+def words_of(key: str) -> Sequence[str]:
+    return key.split(".") if key else ()
+
+
+class Matcher:
+    def __init__(self, exchange: ExchangeRecord) -> None:
+        self.exchange = exchange
+        self._direct: dict[str, dict[Binding, None]] = {}
+        self._root = _Place()
+        self._positions = count()
+        for binding in exchange.bindings:
+            self._add(binding)
+
+    def following(self, exchange: ExchangeRecord) -> Matcher:
+        """The matcher of `exchange`: this one, with the bindings that have come and gone, if these are known."""
+        before, bindings = self.exchange.bindings, exchange.bindings
+        touched = bindings.touched_since(before) if isinstance(bindings, Bindings) else None
+        if touched is None or exchange.kind is not self.exchange.kind:
+            return Matcher(exchange)
+        self.exchange = exchange
+        for binding in touched:
+            if binding in before:
+                self._remove(binding)
+            if binding in bindings:
+                self._add(binding)
+        return self
+
+    def fitting(self, routing_key: str, headers: Headers) -> Collection[Binding]:
+        """The bindings that fit, in the order in which they were added."""
+        match self.exchange.kind:
+            case ExchangeKind.DIRECT:
+                return list(self._direct.get(routing_key, ()))
+            case ExchangeKind.FANOUT:
+                return list(self.exchange.bindings)
+            case ExchangeKind.TOPIC:
+                return [binding for _, binding in sorted(_led_to(self._root, words_of(routing_key)))]
+            case ExchangeKind.HEADERS:
+                return [binding for binding in self.exchange.bindings if _has(headers, binding)]
+
+    def _add(self, binding: Binding) -> None:
+        if self.exchange.kind is ExchangeKind.DIRECT:
+            self._direct.setdefault(binding.routing_key, {})[binding] = None
+        elif self.exchange.kind is ExchangeKind.TOPIC:
+            self._root.add(binding, next(self._positions))
+
+    def _remove(self, binding: Binding) -> None:
+        if self.exchange.kind is ExchangeKind.DIRECT:
+            del self._direct[binding.routing_key][binding]
+            if not self._direct[binding.routing_key]:
+                del self._direct[binding.routing_key]
+        elif self.exchange.kind is ExchangeKind.TOPIC:
+            self._root.remove(binding, words_of(binding.routing_key))
+
+
+@dataclass(slots=True, eq=False)
+class _Place:
+    """A node of the trie: what the patterns that led here go on with, and the bindings whose patterns end here."""
+
+    next: dict[str, _Place] = field(default_factory=dict)
+    ends: dict[Binding, int] = field(default_factory=dict)
+    """With a number that is higher for those that were added later."""
+    repeats: bool = False
+    """It stands behind a ``#``: any word leads from here to here."""
+
+    def add(self, binding: Binding, position: int) -> None:
+        place = self
+        for word in words_of(binding.routing_key):
+            place = place.next.setdefault(word, _Place(repeats=word == ANY_NUMBER))
+        place.ends[binding] = position
+
+    def remove(self, binding: Binding, words: Sequence[str]) -> None:
+        """`words`: what is left of its pattern from here on. Places that lead to no binding any more go with it."""
+        if not words:
+            del self.ends[binding]
+            return
+        behind = self.next[words[0]]
+        behind.remove(binding, words[1:])
+        if not behind.ends and not behind.next:
+            del self.next[words[0]]
+
+
+def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
+    """The bindings whose patterns fit all of `words`, with their numbers."""
+    places = _with_none(dict.fromkeys((root,)))
+    for word in words:
+        following: dict[_Place, None] = {}
+        for place in places:
+            if place.repeats:
+                following[place] = None
+            # A word of a key is never special.
+            for step in (word, ONE) if word not in (ONE, ANY_NUMBER) else (ONE,):
+                if step in place.next:
+                    following[place.next[step]] = None
+        places = _with_none(following)
+    return [(position, binding) for place in places for binding, position in place.ends.items()]
+
+
+def _with_none(places: dict[_Place, None]) -> dict[_Place, None]:
+    """`places`, and those behind a ``#`` that stands for no word. (Dicts, because the order of sets is no order.)"""
+    waiting = list(places)
+    while waiting:
+        behind = waiting.pop().next.get(ANY_NUMBER)
+        if behind is not None and behind not in places:
+            places[behind] = None
+            waiting.append(behind)
+    return places
+
+
+def _has(headers: Headers, binding: Binding) -> bool:
+    found = (name in headers and (not value or value in headers[name]) for name, value in binding.headers)
+    return any(found) if binding.any else all(found)

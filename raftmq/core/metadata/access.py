@@ -1,0 +1,82 @@
+"""Rules of users in the metadata: the event, its replay, and decisions. Pure.
+
+The event says what holds from now on for one user, resource and name. So its replay cannot fail, and the same event
+twice is the same as once.
+"""
+
+from __future__ import annotations
+
+import operator
+import re
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from raftmq.common.auth.callers import user_name_problem
+from raftmq.common.auth.rules import ALL_OPERATIONS, ANY_NAME, EVERYONE, Resource, Rule, Rules, is_group_name
+from raftmq.common.frozen import frozen
+from raftmq.errors import InvalidArgument, PreconditionFailed
+
+if TYPE_CHECKING:
+    from raftmq.core.metadata.image import MetadataImage
+
+RULES_MAX = 10_000
+"""Pairs of a user and a name; each has any number of operations."""
+_NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}|[a-zA-Z0-9._-]{0,248}\*")
+"""Of topics and exchanges."""
+
+
+@frozen
+class RulesSet:
+    """Each of `rules` replaces the one for the same user, resource and name. One that neither allows nor denies is
+    deleted."""
+
+    rules: tuple[Rule, ...]
+
+
+def add_rules(image: MetadataImage, added: Iterable[Rule]) -> Sequence[RulesSet]:
+    """Allow and deny what `added` says, besides what holds already. Raises InvalidArgument, which names the field of
+    ``raftmq.v1.AddRulesRequest``, and PreconditionFailed beyond `RULES_MAX` rules."""
+    changes = _changes(image.rules, added, operator.or_)
+    count = sum(len(its_rules.by_name) for its_rules in image.rules.values())
+    new = sum(_known(image.rules, rule) == Rule(*rule.key) for event in changes for rule in event.rules)
+    if new and count + new > RULES_MAX:
+        raise PreconditionFailed(f"there are {count} rules, at most {RULES_MAX}: use prefixes, or delete some")
+    return changes
+
+
+def remove_rules(image: MetadataImage, removed: Iterable[Rule]) -> Sequence[RulesSet]:
+    """Neither allow nor deny any more what `removed` says. What holds not anyway stays so. Raises InvalidArgument."""
+    return _changes(image.rules, removed, lambda present, gone: present & ~gone)
+
+
+def _changes(rules: Rules, given: Iterable[Rule], combine: Callable[[int, int], int]) -> Sequence[RulesSet]:
+    """`combine` makes a rule's new operations of the present and the given ones."""
+    wanted: dict[tuple[str, Resource, str], Rule] = {}
+    for position, rule in enumerate(given):
+        check_rule(rule, f"rules[{position}]")
+        known = wanted.get(rule.key) or _known(rules, rule)
+        wanted[rule.key] = replace(rule, allow=combine(known.allow, rule.allow), deny=combine(known.deny, rule.deny))
+    changed = tuple(rule for rule in wanted.values() if rule != _known(rules, rule))
+    return [RulesSet(changed)] if changed else []
+
+
+def check_rule(rule: Rule, field: str) -> None:
+    """Raises InvalidArgument."""
+    if rule.user != EVERYONE and (problem := user_name_problem(rule.user)):
+        raise InvalidArgument(problem, field=f"{field}.user")
+    if rule.resource is Resource.CLUSTER and rule.name != ANY_NAME:
+        raise InvalidArgument("the cluster has no name: '*' is expected", field=f"{field}.name")
+    is_name = bool(_NAME.fullmatch(rule.name))
+    if rule.resource is Resource.GROUP:
+        is_name = rule.name == ANY_NAME or is_group_name(rule.name.removesuffix(ANY_NAME))
+    if not is_name:
+        raise InvalidArgument("is no name, no prefix like 'orders.*', and not '*'", field=f"{field}.name")
+    if not 0 < rule.allow | rule.deny <= ALL_OPERATIONS:
+        raise InvalidArgument("neither allows nor denies anything", field=f"{field}.allow")
+
+
+def _known(rules: Rules, rule: Rule) -> Rule:
+    its_rules = rules.get(rule.user)
+    known = None if its_rules is None else its_rules.by_name.get((rule.resource, rule.name))
+    return known or Rule(*rule.key)

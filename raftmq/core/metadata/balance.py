@@ -1,0 +1,333 @@
+"""Plans how replicas and preferred leaders are spread evenly over the nodes. Pure functions.
+
+Every planned move makes the cluster better by the first of these measures that it changes, and none before it worse:
+
+1. **Racks**: the replicas of a partition are in as many racks as possible.
+2. **Disks**: all disks are equally full, within `BAND`. A difference that is small for the disks does not count.
+3. **Nodes** hold equally many replicas.
+
+So the search ends, and its result is a plan that leaves nothing to plan. To even out disks, it takes replicas that are
+as large as what is missing; to even out the number of replicas, it takes the smallest ones.
+
+**Leaders** cost traffic, not room: the first replica of each partition is chosen last, so that nodes lead equally many
+partitions, and partitions with much traffic are on different nodes.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right, insort
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import GroupId, NodeId, ReplicaId
+from raftmq.core.metadata.image import MetadataImage, PartitionRecord
+from raftmq.core.metadata.placement import Assignment
+from raftmq.core.raft.membership import majority
+
+BAND = 0.1
+"""How far a disk may be from the average, as a part of the average."""
+BAND_LEAST = 0.005
+"""The same as a part of the disk: less is not worth a move."""
+UNEVEN = 1.5
+"""In bands. Disks are evened out only if one is farther from the average than this: sizes change all the time, and a
+balanced cluster is to stay so."""
+FULL = 0.9
+"""A disk that would be fuller gets no replicas."""
+CAPACITY_UNKNOWN = 1 << 40
+TRAFFIC_LEAST = 1 << 20
+"""In bytes per second. Partitions with less traffic count as partitions without any."""
+LEADERS_LEAST = 0.5
+"""In partitions. A preferred leader changes only if it evens out more than this."""
+
+
+@frozen
+class Measured:
+    """What the nodes have measured. What no node has measured counts as 0, a disk as an average one."""
+
+    size: Mapping[GroupId, int]
+    """The bytes of a replica's log."""
+    traffic: Mapping[GroupId, int]
+    """The bytes per second that clients write to a partition, and read from it."""
+    free: Mapping[NodeId, int]
+    """The free bytes on a node's disk."""
+    short: Collection[NodeId] = ()
+    """Nodes whose disk has too little room for more."""
+
+
+@frozen
+class PlannedMove:
+    """Replica `target` is to replace replica `source` in the group."""
+
+    group: GroupId
+    source: ReplicaId
+    target: ReplicaId
+
+
+@frozen
+class BalancePlan:
+    moves: tuple[PlannedMove, ...]
+    """In order. Several may belong to one partition, which makes them one after the other."""
+    preferences: Mapping[GroupId, Assignment]
+    """The replicas of each partition that gets another preferred leader, after all moves, in order of preference."""
+    unmoved: int
+    """How many partitions stay as they are because replicas are not in sync, or are being moved already."""
+
+
+def movable(partition: PartitionRecord, in_sync: Collection[NodeId]) -> tuple[ReplicaId, ...]:
+    """The replicas that may be replaced now: then no fewer are in sync than before, whatever happens to the new one."""
+    late = tuple(replica for replica in partition.replicas if replica.node not in in_sync)
+    if partition.move is not None or len(late) > 1 or len(in_sync) < majority(len(partition.replicas)):
+        return ()
+    return late or partition.replicas
+
+
+def plan_balance(
+    image: MetadataImage, measured: Measured, in_sync: Mapping[GroupId, Collection[NodeId]]
+) -> BalancePlan:
+    """Plan the moves that balance the cluster. The plan is empty if the cluster is balanced.
+
+    `in_sync`: as the leaders report it. A replica is moved only while all others of its partition are in sync. Nodes
+    that are fenced or drained get no replicas, and partitions with a replica on such a node stay as they are.
+    """
+    draft = _Draft(image, measured, in_sync)
+    while draft.part_racks() | draft.even_disks() | draft.even_nodes():
+        pass
+    return BalancePlan(tuple(draft.moves()), _preferences(draft, measured), len(draft.led))
+
+
+class _Draft:
+    """Where the replicas are to be."""
+
+    def __init__(self, image: MetadataImage, measured: Measured, in_sync: Mapping[GroupId, Collection[NodeId]]) -> None:
+        nodes = {number: node for number, node in sorted(image.nodes.items()) if not (node.fenced or node.leaving)}
+        self.disks = {number: node.id for number, node in nodes.items()}
+        self._racks = {number: (node.rack, 0 if node.rack else number) for number, node in nodes.items()}
+        self._takers = [number for number in nodes if number not in measured.short]
+        self._size = measured.size
+        self.before: dict[GroupId, PartitionRecord] = {}
+        """The partitions with a replica that may be moved."""
+        self.after: dict[GroupId, list[NodeId]] = {}
+        self.led: list[tuple[GroupId, NodeId]] = []
+        """The preferred leaders of all other partitions."""
+        self._held: dict[NodeId, list[tuple[int, GroupId]]] = {number: [] for number in nodes}
+        """The replicas on each node that may be moved, with their sizes, ascending."""
+        self._count = Counter(dict.fromkeys(nodes, 0))
+        self._bytes = Counter(dict.fromkeys(nodes, 0))
+        for _, partition in sorted(image.partitions(), key=lambda pair: pair[1].group):
+            self._take(partition, in_sync.get(partition.group, ()))
+        self._measure_disks(measured.free)
+
+    def _take(self, partition: PartitionRecord, in_sync: Collection[NodeId]) -> None:
+        group, replicas = partition.group, partition.replicas_after
+        size = self._size.get(group, 0)
+        for replica in replicas:
+            if replica.node in self._held:
+                self._count[replica.node] += 1
+                self._bytes[replica.node] += size
+        leaving = movable(partition, in_sync)
+        if not leaving or any(self.disks.get(replica.node) != replica for replica in replicas):
+            self.led.append((group, replicas[0].node))
+            return
+        self.before[group] = partition
+        self.after[group] = [replica.node for replica in replicas]
+        for replica in leaving:
+            insort(self._held[replica.node], (size, group))
+
+    def _measure_disks(self, free: Mapping[NodeId, int]) -> None:
+        known = {node: self._bytes[node] + free[node] for node in self._held if free.get(node)}
+        usual = sum(known.values()) // len(known) if known else CAPACITY_UNKNOWN
+        self._capacity = {node: max(1, known.get(node, usual)) for node in self._held}
+        self._average = sum(self._bytes.values()) / max(1, sum(self._capacity.values()))
+        self._band = max(BAND * self._average, BAND_LEAST)
+        self._is_uneven = False
+
+    # -- the three measures --------------------------------------------------------------------------------------------
+
+    def part_racks(self) -> bool:
+        """Move replicas out of racks that hold two more of their partition than another rack."""
+        has_moved = False
+        for group, nodes in self.after.items():
+            while self._part_racks_of(group, nodes):
+                has_moved = True
+        return has_moved
+
+    def _part_racks_of(self, group: GroupId, nodes: Sequence[NodeId]) -> bool:
+        size = self._size.get(group, 0)
+        in_racks = Counter(self._racks[node] for node in nodes)
+        sources = [node for node in nodes if in_racks[self._racks[node]] > 1 and (size, group) in self._held[node]]
+        pairs = [
+            (self._count[target], -self._count[source], target, source)
+            for source in sources
+            for target in self._takers
+            if in_racks[self._racks[target]] <= in_racks[self._racks[source]] - 2 and self._has_room(target, size)
+        ]
+        if not pairs:
+            return False
+        *_, target, source = min(pairs)
+        self._move(size, group, source, target)
+        return True
+
+    def even_disks(self) -> bool:
+        """Move data from disks that are fuller than the average to those that are emptier."""
+        has_moved = False
+        self._is_uneven |= any(abs(self._fill(node) - self._average) > UNEVEN * self._band for node in self._held)
+        while self._is_uneven and self._even_disk():
+            has_moved = True
+        return has_moved
+
+    def _even_disk(self) -> bool:
+        for source, target in self._pairs({node: self._fill(node) for node in self._held}):
+            before = self._excess(source, 0) + self._excess(target, 0)
+            if not before:
+                continue
+            # What would have to move for both disks to be equally full afterwards:
+            gap = self._fill(source) - self._fill(target)
+            ideal = gap / (1 / self._capacity[source] + 1 / self._capacity[target])
+            least = self._band * min(self._capacity[source], self._capacity[target]) / 100
+            for size, group in self._nearest(source, ideal, least):
+                if not self._may_move(size, group, source, target):
+                    continue
+                if self._excess(source, -size) + self._excess(target, size) < before * 0.99:
+                    self._move(size, group, source, target)
+                    return True
+        return False
+
+    def _nearest(self, source: NodeId, ideal: float, least: float) -> Iterator[tuple[int, GroupId]]:
+        """Replicas on `source`: those of the size `ideal` first, then smaller ones, then larger ones. Only such that
+        bring the two disks closer to each other."""
+        held = self._held[source]
+        middle = bisect_right(held, ideal, key=lambda item: item[0])
+        for item in reversed(held[:middle]):
+            if item[0] <= least:
+                break
+            yield item
+        for item in held[middle:]:
+            if item[0] >= 2 * ideal:
+                break
+            yield item
+
+    def even_nodes(self) -> bool:
+        """Move replicas from nodes with many replicas to those with few."""
+        has_moved = False
+        while self._even_node():
+            has_moved = True
+        return has_moved
+
+    def _even_node(self) -> bool:
+        for source, target in self._pairs(self._count):
+            if self._count[source] - self._count[target] < 2:
+                break  # the pairs that follow are closer still
+            before = self._excess(source, 0) + self._excess(target, 0)
+            for size, group in self._held[source]:
+                if not self._may_move(size, group, source, target):
+                    continue
+                if self._excess(source, -size) + self._excess(target, size) > before:
+                    break  # larger replicas would make it worse still
+                self._move(size, group, source, target)
+                return True
+        return False
+
+    # -- parts ---------------------------------------------------------------------------------------------------------
+
+    def _pairs(self, burden: Mapping[NodeId, float]) -> list[tuple[NodeId, NodeId]]:
+        """Pairs of a node and one with a smaller burden, the greatest difference first."""
+        pairs = [
+            (burden[target] - burden[source], source, target)
+            for source in self._held
+            for target in self._takers
+            if burden[target] < burden[source]
+        ]
+        return [(source, target) for _, source, target in sorted(pairs)]
+
+    def _fill(self, node: NodeId, more: int = 0) -> float:
+        return (self._bytes[node] + more) / self._capacity[node]
+
+    def _excess(self, node: NodeId, more: int) -> float:
+        """How far the disk is outside of the band, with so many bytes more."""
+        return max(0.0, abs(self._fill(node, more) - self._average) - self._band)
+
+    def _has_room(self, node: NodeId, size: int) -> bool:
+        return not size or self._fill(node, size) <= FULL
+
+    def _may_move(self, size: int, group: GroupId, source: NodeId, target: NodeId) -> bool:
+        nodes = self.after[group]
+        if target in nodes or not self._has_room(target, size):
+            return False
+        rack, to_rack = self._racks[source], self._racks[target]
+        if rack == to_rack:
+            return True
+        in_racks = [self._racks[node] for node in nodes]
+        return in_racks.count(to_rack) < in_racks.count(rack)
+
+    def _move(self, size: int, group: GroupId, source: NodeId, target: NodeId) -> None:
+        nodes = self.after[group]
+        nodes[nodes.index(source)] = target
+        self._held[source].remove((size, group))
+        insort(self._held[target], (size, group))
+        for totals, amount in ((self._count, 1), (self._bytes, size)):
+            totals[source] -= amount
+            totals[target] += amount
+
+    # -- the result ----------------------------------------------------------------------------------------------------
+
+    def moves(self) -> Iterator[PlannedMove]:
+        """The moves that lead to this draft: each replica moves once at most, however often the search has moved it."""
+        for group, after in self.after.items():
+            now = [replica.node for replica in self.before[group].replicas]
+            missing = [node for node in after if node not in now]
+            while missing:
+                leaving = [node for node in now if node not in after]
+                source, target = min(
+                    ((source, target) for source in leaving for target in missing),
+                    key=lambda pair: self._crowding([pair[1] if node == pair[0] else node for node in now]),
+                )
+                now[now.index(source)] = target
+                missing.remove(target)
+                yield PlannedMove(group, self.disks[source], self.disks[target])
+            self.after[group] = now
+
+    def _crowding(self, nodes: Sequence[NodeId]) -> int:
+        """Lower if the nodes are in more racks, and more evenly."""
+        return sum(count * count for count in Counter(self._racks[node] for node in nodes).values())
+
+
+def _preferences(draft: _Draft, measured: Measured) -> dict[GroupId, Assignment]:
+    """Choose preferred leaders. Each change makes the sum of the squares of the nodes' burdens smaller."""
+    traffic = {group: measured.traffic.get(group, 0) for group in [*draft.after, *(group for group, _ in draft.led)]}
+    usual = max(TRAFFIC_LEAST, sum(traffic.values()) / max(1, len(traffic)))
+    weight = {group: 1 + amount / usual * (amount >= TRAFFIC_LEAST) for group, amount in traffic.items()}
+    burden = dict.fromkeys(draft.disks, 0.0)
+    led: dict[NodeId, dict[GroupId, None]] = {node: {} for node in draft.disks}
+    for group, node in [*draft.led, *((group, nodes[0]) for group, nodes in draft.after.items())]:
+        if node in burden:
+            burden[node] += weight[group]
+    for group, nodes in draft.after.items():
+        led[nodes[0]][group] = None
+    margin = LEADERS_LEAST + (sum(weight.values()) - len(weight)) / max(1, len(burden)) / 10
+
+    def step() -> bool:
+        for leader in sorted(burden, key=lambda node: (-burden[node], node)):
+            better = [
+                (burden[node] + weight[group], group, node)
+                for group in led[leader]
+                for node in draft.after[group]
+                if burden[node] + weight[group] + margin < burden[leader]
+            ]
+            if better:
+                _, group, node = min(better)
+                del led[leader][group]
+                led[node][group] = None
+                burden[leader] -= weight[group]
+                burden[node] += weight[group]
+                return True
+        return False
+
+    while step():
+        pass
+    return {
+        group: tuple(draft.disks[node] for node in (leader, *(node for node in draft.after[group] if node != leader)))
+        for leader, groups in sorted(led.items())
+        for group in sorted(groups)
+        if draft.after[group][0] != leader
+    }

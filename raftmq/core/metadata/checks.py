@@ -1,0 +1,46 @@
+"""Checks of requests and events."""
+
+from __future__ import annotations
+
+import re
+from typing import TypeVar, cast
+
+from raftmq.common.auth.rules import is_own
+from raftmq.core.records.state import PoisonEntry
+from raftmq.errors import InvalidArgument
+
+_NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}")
+
+TOPIC = "a topic"
+"""Of these alone programs written for Kafka have some whose names begin with "__"."""
+
+ValueT = TypeVar("ValueT")
+
+
+def fits(condition: bool, event: object) -> None:
+    """Raises PoisonEntry unless `condition` is true. A committed event that contradicts this node's image was decided
+    by a leader with another image. So this node must stop the controller's group."""
+    if not condition:
+        raise PoisonEntry(f"does not fit what came before: {event}")
+
+
+def present(found: ValueT | None, event: object) -> ValueT:
+    """Return what `event` is about. Raises PoisonEntry if there is no such thing."""
+    fits(found is not None, event)
+    return cast(ValueT, found)
+
+
+def check_name(name: str, field: str = "name", of: str = TOPIC) -> None:
+    """Raises InvalidArgument if the name is malformed or reserved."""
+    if not _NAME.fullmatch(name) or name in (".", ".."):
+        raise InvalidArgument(
+            f"the name of {of} has 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-', and is not '.' or '..'", field=field
+        )
+    if is_own(name) or (of != TOPIC and name.startswith("__")):
+        raise InvalidArgument(f"{name[:50]} is a name that raftmq keeps for itself", field=field)
+
+
+def check_range(value: int, low: int, high: int, field: str) -> None:
+    """Raises InvalidArgument."""
+    if not low <= value <= high:
+        raise InvalidArgument(f"{field} is {value}, allowed are {low} to {high}", field=field)

@@ -1,0 +1,309 @@
+"""The events in the controller's log. The format of each version must never change.
+
+An event contains the complete result of a decision, with all ids already chosen. So its replay cannot fail, and has the
+same result on every node. A COMMAND entry of the controller's group holds the events of one decision, in order; nodes
+apply all of them or none.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from enum import IntEnum
+from typing import Any, get_args
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.common.schema import Schema
+from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeEvent
+from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupSet
+from raftmq.core.metadata.quota import QuotaEvent
+from raftmq.core.metadata.users import UserEvent
+from raftmq.core.records.state import PoisonEntry, TopicKind, parse_strictly
+from raftmq.internal.v1 import storage_pb2
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS, TopicSettings
+
+VERSION = 1
+"""Newest version of events that this code can replay."""
+
+
+@frozen
+class NodeRegistered:
+    """A node started, for the first time or again, with these addresses. A fenced node stays fenced."""
+
+    id: ReplicaId
+    boot_count: BootCount
+    host: str
+    """The host of the node for clients, with `client_port` and `http_port`."""
+    client_port: int
+    peer_host: str
+    """The host of the node for other nodes, with `peer_port`."""
+    peer_port: int
+    http_port: int
+    rack: str
+    """Empty: the node has no rack setting."""
+    max_cluster_version: int
+    """Highest version of commands and events that the node understands."""
+
+
+@frozen
+class NodeFenced:
+    """The node's session expired: the node gets no new replicas, and no leadership is moved to it."""
+
+    node: NodeId
+
+
+@frozen
+class NodeUnfenced:
+    node: NodeId
+
+
+@frozen
+class PartitionAssigned:
+    """A new partition. `replicas` are in order of preference: the first is the preferred leader."""
+
+    group: GroupId
+    partition: PartitionId
+    replicas: tuple[ReplicaId, ...]
+
+
+@frozen
+class TopicCreated:
+    topic_id: int
+    name: str
+    replication_factor: int
+    partitions: tuple[PartitionAssigned, ...]
+    settings: TopicSettings
+    kind: TopicKind = TopicKind.RECORDS
+
+
+@frozen
+class TopicAltered:
+    """The topic's settings were altered. Its version rises by one."""
+
+    topic_id: int
+    settings: TopicSettings
+
+
+@frozen
+class PartitionsAdded:
+    """The topic has more partitions, numbered on from those that it had. Its version rises by one."""
+
+    topic_id: int
+    partitions: tuple[PartitionAssigned, ...]
+    wall_ms: int
+
+
+@frozen
+class TopicDeleted:
+    topic_id: int
+
+
+@frozen
+class ProducerIdsAllocated:
+    """`node` may assign the producer ids `first` to `first + count - 1` to producers."""
+
+    node: NodeId
+    first: ProducerId
+    count: int
+
+
+@frozen
+class ClusterVersionRaised:
+    """The cluster version is `version` now: every node understands it, and leaders may use its features."""
+
+    version: int
+
+
+@frozen
+class AssignmentChanged:
+    """The group has new replicas, in order of preference. This ends the group's move."""
+
+    group: GroupId
+    replicas: tuple[ReplicaId, ...]
+
+
+class OperationKind(IntEnum):
+    """The kinds of operations. The numbers are on disk: never change or reuse a number."""
+
+    ADD_NODE = 1
+    """A node that is not in cluster.yml joins the cluster, or a drained node is taken back into use."""
+    DRAIN_NODE = 2
+    """Every replica on the node moves to another node, and so does the node's vote in the controller's group."""
+    REMOVE_NODE = 3
+    """A node without replicas leaves the cluster for good."""
+    MOVE_REPLICA = 4
+    """A replica of a partition moves from one node to another."""
+    REPAIR_NODE = 5
+    """A node's new disk replaces its lost disk in every group."""
+    BALANCE = 6
+    """Replicas move until all nodes have their share. See ``written``."""
+
+    @property
+    def written(self) -> OperationKind:
+        """The kind as the log and the API have it: a balance is the addition of node 0, which does not exist. So
+        releases that know no balance understand it. If one of them leads the controller, it brings moves that are under
+        way to their end and begins no others, and the balance can be cancelled."""
+        return OperationKind.ADD_NODE if self is OperationKind.BALANCE else self
+
+
+@frozen
+class OperationStarted:
+    """An operation began. The replay of this event has the operation's immediate effects: a node to drain gets no new
+    replicas, a node to remove leaves the image, and a node to repair has its new disk in the image."""
+
+    operation: int
+    """The operation's id. Ids count from 1 and are never reused."""
+    kind: OperationKind
+    node: NodeId
+    """The node that is added, drained, removed or repaired. For MOVE_REPLICA: the node that the replica leaves. For
+    BALANCE: 0."""
+    replica: ReplicaId | None
+    """The disk that is added or removed, or that replaces a lost disk."""
+    group: GroupId
+    """For MOVE_REPLICA: the partition's group. Otherwise 0."""
+    to_node: NodeId
+    """For MOVE_REPLICA: the node that gets the replica. Otherwise 0."""
+    peer_host: str
+    """With `peer_port`, the peer address of a node that is added or removed. Otherwise empty."""
+    peer_port: int
+    moves: int
+    """How many replicas had to be moved when the operation began."""
+    wall_ms: int
+
+
+@frozen
+class MoveBegun:
+    """Replica `target` is to replace replica `source` in the group. A group has at most one move at a time."""
+
+    operation: int
+    group: GroupId
+    source: ReplicaId
+    target: ReplicaId
+
+
+@frozen
+class MoveAbandoned:
+    """The group's move was reverted: its target is not a member of the group."""
+
+    group: GroupId
+
+
+@frozen
+class OperationCancelled:
+    """A user cancelled the operation, or it can never end because its disk was given up."""
+
+    operation: int
+
+
+@frozen
+class OperationEnded:
+    operation: int
+    is_cancelled: bool
+    reason: str
+    wall_ms: int
+
+
+Event = (
+    NodeRegistered
+    | NodeFenced
+    | NodeUnfenced
+    | TopicCreated
+    | TopicAltered
+    | PartitionsAdded
+    | TopicDeleted
+    | ProducerIdsAllocated
+    | ClusterVersionRaised
+    | AssignmentChanged
+    | OperationStarted
+    | MoveBegun
+    | MoveAbandoned
+    | OperationCancelled
+    | OperationEnded
+    | QueueGroupEvent
+    | ExchangeEvent
+    | QuotaEvent
+    | UserEvent
+    | RulesSet
+)
+
+
+def encode(events: Sequence[Event]) -> bytes:
+    """Encode events as the body of a log entry of version `VERSION`."""
+    return storage_pb2.MetadataRecord(events=[_to_proto(event) for event in events]).SerializeToString()
+
+
+def encode_truncation(raft_start: LogIndex) -> bytes:
+    """Encode the command that removes the entries before `raft_start` from the log. It has no events."""
+    return storage_pb2.MetadataRecord(raft_start=raft_start).SerializeToString()
+
+
+def decode(body: bytes, version: int) -> list[Event]:
+    """Decode the events in an entry's body. Raises PoisonEntry if this version does not understand all of them."""
+    return decode_command(body, version)[0]
+
+
+def decode_command(body: bytes, version: int) -> tuple[list[Event], LogIndex]:
+    """Like `decode`, but also return the index before which the entry truncates the log, or 0 if it does not."""
+    if version != VERSION:
+        raise PoisonEntry(f"events of version {version}; this node understands {VERSION} and must be upgraded")
+    try:
+        message = parse_strictly(storage_pb2.MetadataRecord, body)
+    except ValueError as error:
+        raise PoisonEntry(f"events that cannot be read: {error}") from None
+    return [_from_proto(event) for event in message.events], LogIndex(message.raft_start)
+
+
+_CLASSES: dict[str, type[Event]] = {
+    re.sub(r"(?<=.)(?=[A-Z])", "_", cls.__name__).lower(): cls for cls in get_args(Event)
+}
+"""By the event's field in ``MetadataEvent``: `topic_created` for TopicCreated. An event has the fields of its message,
+except that the message has a field for each setting in `settings`."""
+_FIELDS = {cls: name for name, cls in _CLASSES.items()}
+_SETTINGS: dict[type[Event], tuple[Schema[Any], str]] = {
+    TopicCreated: (TOPIC_SETTINGS, "a topic"),
+    TopicAltered: (TOPIC_SETTINGS, "a topic"),
+    QueueGroupSet: (QUEUE_GROUP_SETTINGS, "a queue group"),
+}
+_KINDS: dict[type[Event], str] = {
+    TopicCreated: "a topic",
+    OperationStarted: "an operation",
+    ExchangeDeclared: "an exchange",
+}
+
+
+def _to_proto(event: Event) -> storage_pb2.MetadataEvent:
+    if isinstance(event, OperationStarted):
+        event = replace(event, kind=event.kind.written)
+    name, fields = _FIELDS[type(event)], to_fields(event)
+    fields.pop("settings", None)
+    message = storage_pb2.MetadataEvent(**{name: fields})
+    if isinstance(event, TopicCreated | TopicAltered | QueueGroupSet):
+        _SETTINGS[type(event)][0].to_log(event.settings, getattr(message, name))
+    return message
+
+
+def _from_proto(event: storage_pb2.MetadataEvent) -> Event:
+    name = event.WhichOneof("event")
+    if name is None:
+        raise PoisonEntry("an event without content")
+    cls, message = _CLASSES[name], getattr(event, name)
+    others = {}
+    if cls in _SETTINGS:
+        schema, owner = _SETTINGS[cls]
+        try:
+            others["settings"] = schema.from_log(message)
+        except ValueError as error:
+            raise PoisonEntry(f"{owner} with a setting that this version does not know: {error}") from None
+    try:
+        read = from_message(cls, message, **others)
+    except ValueError as error:
+        if cls in _KINDS:
+            raise PoisonEntry(f"{_KINDS[cls]} of kind {message.kind}, which this version does not know") from None
+        raise PoisonEntry(f"a rule that this version does not know: {error}") from None
+    if isinstance(read, OperationStarted) and (read.kind, read.node) == (OperationKind.ADD_NODE, 0):
+        return replace(read, kind=OperationKind.BALANCE)
+    return read

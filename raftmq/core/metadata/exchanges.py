@@ -1,0 +1,457 @@
+"""Exchanges and their bindings: records, events, decisions. ``raftmq.core.exchanges`` routes messages by them.
+
+Exchanges may be bound to each other in cycles: a router visits each exchange once per message. The topic or exchange
+that a binding or an alternate names must exist when the binding is added or the exchange declared, so that a typing
+error is refused at once. When that topic or exchange is deleted, the binding or alternate is removed with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from enum import IntEnum
+from itertools import count
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftmq.common.auth.rules import is_own
+from raftmq.common.frozen import frozen
+from raftmq.core.metadata.checks import check_name, fits, present
+from raftmq.core.metadata.maps import SharedMap, with_changes, without
+from raftmq.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    PreconditionFailed,
+    UnknownBinding,
+    UnknownExchange,
+    UnknownTopic,
+)
+
+if TYPE_CHECKING:
+    from raftmq.core.metadata.image import MetadataImage
+
+
+class ExchangeKind(IntEnum):
+    """Which bindings of an exchange a record follows. The numbers are also used in events and in
+    raftmq.v1.ExchangeKind, and must never change."""
+
+    DIRECT = 1
+    """Bindings whose routing key equals the record's."""
+    FANOUT = 2
+    """Every binding."""
+    TOPIC = 3
+    """Bindings whose routing key is a pattern of words that matches the record's routing key."""
+    HEADERS = 4
+    """Bindings whose headers the record has: all of them or, with `Binding.any`, at least one."""
+
+
+SNS = "raftmq-sns:"
+"""Begins the labels in which SNS's topics and subscriptions keep their attributes. A binding with such a label asks for
+a filter or an envelope, which only SNS's own publishing applies: see ``exchanges.Route``."""
+
+
+class BindingHeader(NamedTuple):
+    name: str
+    value: bytes
+    """Empty: any value will do."""
+
+
+@frozen
+class Binding:
+    """Leads from an exchange to a topic or to another exchange. An exchange has no two equal bindings."""
+
+    topic: str = ""
+    exchange: str = ""
+    # Invariant: exactly one of the two is set.
+    routing_key: str = ""
+    headers: tuple[BindingHeader, ...] = ()
+    """Each name once."""
+    any: bool = False
+    """The record needs at least one of the headers, not all of them."""
+    label: str = ""
+    """Kept for whoever made the binding. It tells bindings apart, and has no part in routing; but see `SNS`."""
+
+
+class Bindings(Collection[Binding]):
+    """The bindings of an exchange in an image, in the order in which they were added. To find, add or remove one takes
+    hardly longer among thousands."""
+
+    __slots__ = ("next_position", "positions")
+
+    positions: SharedMap[Binding, int]
+    """Each binding gets a higher position than all earlier ones. Snapshots use this to preserve the order."""
+    next_position: int
+
+    def __init__(self, bindings: Iterable[Binding] = ()) -> None:
+        if isinstance(bindings, Bindings):
+            self.positions, self.next_position = bindings.positions, bindings.next_position
+        else:
+            self.positions = SharedMap(dict(zip(dict.fromkeys(bindings), count())))
+            self.next_position = len(self.positions)
+
+    @classmethod
+    def restored(cls, positions: Mapping[Binding, int], next_position: int) -> Bindings:
+        """Return the bindings that a snapshot holds. `positions` must be in ascending order."""
+        bindings = cls()
+        bindings.positions, bindings.next_position = SharedMap(positions), next_position
+        return bindings
+
+    def __contains__(self, binding: object) -> bool:
+        return binding in self.positions
+
+    def __iter__(self) -> Iterator[Binding]:
+        return iter(self.positions)
+
+    def __len__(self) -> int:
+        return len(self.positions)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Bindings | tuple) and tuple(self) == tuple(other)
+
+    def __repr__(self) -> str:
+        return repr(tuple(self))
+
+    def changed(self, added: Iterable[Binding] = (), removed: Iterable[Binding] = ()) -> Bindings:
+        after, positions = Bindings(self), dict(zip(dict.fromkeys(added), count(self.next_position)))
+        after.positions = self.positions.changed(positions, removed)
+        after.next_position += len(positions)
+        return after
+
+    def touched_since(self, before: Collection[Binding]) -> list[Binding] | None:
+        """Those that were added or removed since `before`, in that order. None: that is not known."""
+        return self.positions.touched_since(before.positions) if isinstance(before, Bindings) else None
+
+
+@frozen
+class ExchangeDeclared:
+    """An exchange was created, without bindings."""
+
+    name: str
+    kind: ExchangeKind
+    alternate: str = ""
+    """The exchange that receives the records that no binding matches. Empty: none."""
+    label: str = ""
+    """Kept for whoever declared the exchange first."""
+
+
+@frozen
+class ExchangeRecord(ExchangeDeclared):
+    """An exchange in the image."""
+
+    bindings: Collection[Binding] = ()
+    """In the order in which they were added."""
+
+
+@frozen
+class ExchangeRelabelled:
+    name: str
+    label: str
+
+
+@frozen
+class ExchangeDeleted:
+    """An exchange was deleted. Bindings to it are removed, and exchanges whose alternate it was have none any more."""
+
+    name: str
+
+
+@frozen
+class BindingAdded:
+    exchange: str
+    binding: Binding
+
+
+@frozen
+class BindingRemoved:
+    exchange: str
+    binding: Binding
+
+
+ExchangeEvent = ExchangeDeclared | ExchangeRelabelled | ExchangeDeleted | BindingAdded | BindingRemoved
+Destination = tuple[str, str]
+"""(topic, exchange), of which one is empty."""
+Way = tuple[str, Binding | None]
+"""An exchange, and the binding by which it leads somewhere. None: it leads there as to its alternate."""
+Ways = Mapping[Destination, Mapping[Way, None]]
+
+
+def replay_exchange(image: MetadataImage, event: ExchangeEvent) -> MetadataImage:
+    """Return the image after `event`. Raises PoisonEntry if the event contradicts it.
+
+    Exchanges that the event does not change stay the same objects: routers look only at exchanges that are new objects.
+    """
+    exchanges = image.exchanges
+    match event:
+        case ExchangeDeclared(name, kind, alternate, label):
+            fits(name not in exchanges and (not alternate or alternate in exchanges), event)
+            ways = _with_way(image.ways, ("", alternate), (name, None)) if alternate else image.ways
+            record = ExchangeRecord(name, kind, alternate, label)
+            return replace(image, exchanges=with_changes(exchanges, {name: record}), ways=ways)
+        case ExchangeRelabelled(name, label):
+            record = replace(present(exchanges.get(name), event), label=label)
+            return replace(image, exchanges=with_changes(exchanges, {name: record}))
+        case ExchangeDeleted(name):
+            known = present(exchanges.get(name), event)
+            own: list[Way] = [(name, binding) for binding in known.bindings]
+            alternate_way: list[Way] = [(name, None)] if known.alternate else []
+            image = _without_ways(image, dict.fromkeys((*own, *alternate_way, *image.ways.get(("", name), ()))))
+            return replace(image, exchanges=without(image.exchanges, [name]))
+        case BindingAdded(exchange, binding):
+            known = present(exchanges.get(exchange), event)
+            fits(binding not in known.bindings and bool(binding.topic) != bool(binding.exchange), event)
+            fits((binding.topic in image.topics) if binding.topic else (binding.exchange in exchanges), event)
+            record = replace(known, bindings=Bindings(known.bindings).changed(added=[binding]))
+            return replace(
+                image,
+                exchanges=with_changes(exchanges, {exchange: record}),
+                ways=_with_way(image.ways, (binding.topic, binding.exchange), (exchange, binding)),
+                binding_count=image.binding_count + 1,
+            )
+        case BindingRemoved(exchange, binding):
+            fits(binding in present(exchanges.get(exchange), event).bindings, event)
+            return _without_ways(image, [(exchange, binding)])
+
+
+def index_ways(exchanges: Iterable[ExchangeRecord]) -> Ways:
+    """Build the index of the bindings and alternates that lead to each topic and exchange."""
+    ways: dict[Destination, dict[Way, None]] = {}
+    for exchange in exchanges:
+        if exchange.alternate:
+            ways.setdefault(("", exchange.alternate), {})[exchange.name, None] = None
+        for binding in exchange.bindings:
+            ways.setdefault((binding.topic, binding.exchange), {})[exchange.name, binding] = None
+    return SharedMap({destination: SharedMap(found) for destination, found in ways.items()})
+
+
+def without_ways_to(image: MetadataImage, topic: str) -> MetadataImage:
+    """Return the image in which nothing leads to a topic that was deleted."""
+    return _without_ways(image, image.ways[topic, ""]) if (topic, "") in image.ways else image
+
+
+def _without_ways(image: MetadataImage, gone: Iterable[Way]) -> MetadataImage:
+    """Return the image without these bindings and alternates, each of which it has, and `gone` names once."""
+    by_exchange: dict[str, list[Binding]] = {}
+    by_destination: dict[Destination, list[Way]] = {}
+    orphans: set[str] = set()
+    for way in gone:
+        name, binding = way
+        unbound = by_exchange.setdefault(name, [])
+        if binding is None:
+            orphans.add(name)
+        else:
+            unbound.append(binding)
+        destination = ("", image.exchanges[name].alternate) if binding is None else (binding.topic, binding.exchange)
+        by_destination.setdefault(destination, []).append(way)
+    records = {}
+    for name, unbound in by_exchange.items():
+        known = image.exchanges[name]
+        alternate, bindings = "" if name in orphans else known.alternate, Bindings(known.bindings).changed((), unbound)
+        records[name] = ExchangeRecord(name, known.kind, alternate, known.label, bindings)
+    unreached = [to for to, ways in by_destination.items() if len(ways) == len(image.ways[to])]
+    reached = {to: ways for to, ways in by_destination.items() if len(ways) < len(image.ways[to])}
+    left = {to: without(image.ways[to], ways) for to, ways in reached.items()}
+    return replace(
+        image,
+        exchanges=with_changes(image.exchanges, records),
+        ways=with_changes(without(image.ways, unreached), left),
+        binding_count=image.binding_count - sum(map(len, by_exchange.values())),
+    )
+
+
+def _with_way(ways: Ways, destination: Destination, way: Way) -> Ways:
+    return with_changes(ways, {destination: with_changes(ways.get(destination, {}), {way: None})})
+
+
+ROUTING_KEY_BYTES_MAX = 255
+PATTERN_WORDS_MAX = 32
+HEADERS_MAX = 16
+"""Headers that a binding may have."""
+HEADER_NAME_BYTES_MAX = 256
+HEADER_VALUE_BYTES_MAX = 1024
+"""Limited because every node holds all bindings in memory."""
+LABEL_BYTES_MAX = 4096
+SNS_LABEL_BYTES_MAX = 32 * 1024
+NAME_SHOWN = 100
+EXCHANGES_MAX = 20_000
+BINDINGS_MAX = 50_000
+"""Per exchange."""
+BINDINGS_TOTAL_MAX = 200_000
+
+
+def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[ExchangeEvent]:
+    """Create an exchange. Returns no events if an equal exchange exists, whatever its label.
+
+    Raises InvalidArgument, UnknownExchange (the alternate does not exist), AlreadyExists (an exchange of this name has
+    another kind or alternate), or PreconditionFailed (the cluster has too many exchanges).
+    """
+    check_name(wanted.name, "name", "an exchange")
+    _check_label(wanted.label, "label")
+    if wanted.alternate == wanted.name:
+        raise InvalidArgument("an exchange is no alternate of its own", field="alternate_exchange")
+    if wanted.alternate:
+        _exchange(image, wanted.alternate, "alternate_exchange")
+    known = image.exchanges.get(wanted.name)
+    if known is not None:
+        if (known.kind, known.alternate) == (wanted.kind, wanted.alternate):
+            return []
+        alternate = f"alternate {known.alternate!r}" if known.alternate else "no alternate"
+        raise AlreadyExists(
+            f"exchange {wanted.name} exists, of kind {known.kind.name.lower()} and with {alternate}", field="name"
+        )
+    if len(image.exchanges) >= EXCHANGES_MAX:
+        raise PreconditionFailed(
+            f"the cluster has {len(image.exchanges)} exchanges and may have no more: delete some", field="name"
+        )
+    return [wanted]
+
+
+def relabel_exchange(image: MetadataImage, name: str, before: str, label: str) -> list[ExchangeEvent]:
+    """Give an exchange another label. Raises InvalidArgument, UnknownExchange, or PreconditionFailed if the one that it
+    has is neither `before` nor the new one."""
+    _check_label(label, "label")
+    known = _exchange(image, name, "name")
+    if known.label not in (before, label):
+        raise PreconditionFailed(f"exchange {name} has another label by now", field="replaced_label")
+    return [] if known.label == label else [ExchangeRelabelled(name, label)]
+
+
+def delete_exchange(
+    image: MetadataImage, name: str, *, force: bool = False, names: Callable[[str], bool] = lambda _: True
+) -> list[ExchangeEvent]:
+    """Delete an exchange. Raises UnknownExchange, or PreconditionFailed if other exchanges are bound to it or have it
+    as their alternate, and `force` is False. `names`: whether that error may name an exchange."""
+    _exchange(image, name, "name")
+    users = sorted({user for user, _ in image.ways.get(("", name), ())} - {name})
+    if users and not force:
+        shown = [user for user in users if names(user)][:5]
+        more = [f"{len(users) - len(shown)} more"] if len(users) > len(shown) else []
+        raise PreconditionFailed(
+            f"exchanges lead to {name}, by a binding or as their alternate: {', '.join(shown + more)}. Unbind or "
+            "delete them, or force it",
+            field="name",
+        )
+    return [ExchangeDeleted(name)]
+
+
+def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[ExchangeEvent]:
+    """Add a binding. Returns no events if the exchange has an equal binding.
+
+    Raises InvalidArgument, UnknownExchange, UnknownTopic, or PreconditionFailed (there are too many bindings).
+    """
+    known = _exchange(image, exchange, "exchange")
+    check_binding(known, binding)
+    if binding.exchange:
+        _exchange(image, binding.exchange, "binding.exchange")
+    elif binding.topic not in image.topics:
+        raise UnknownTopic(f"there is no topic {binding.topic[:NAME_SHOWN]!r}", field="binding.topic")
+    if binding in known.bindings:
+        return []
+    if len(known.bindings) >= BINDINGS_MAX:
+        raise PreconditionFailed(
+            f"exchange {exchange} has {len(known.bindings)} bindings and may have no more: bind another exchange to "
+            "it, and go on there",
+            field="binding",
+        )
+    if image.binding_count >= BINDINGS_TOTAL_MAX:
+        raise PreconditionFailed(f"the cluster has {BINDINGS_TOTAL_MAX} bindings and may have no more", field="binding")
+    return [BindingAdded(exchange, binding)]
+
+
+def rebind(image: MetadataImage, exchange: str, before: Binding, binding: Binding) -> list[ExchangeEvent]:
+    """Put `binding` in the place of `before`, in one step: nothing is published between the two. Raises as ``bind``,
+    and UnknownBinding if neither is there."""
+    bindings = _exchange(image, exchange, "exchange").bindings
+    if before not in bindings and binding not in bindings:
+        raise UnknownBinding(f"exchange {exchange} has no such binding", field="replaced")
+    if before not in bindings or before == binding:
+        return []
+    removed = BindingRemoved(exchange, before)
+    return [removed, *bind(replay_exchange(image, removed), exchange, binding)]
+
+
+def unbind(image: MetadataImage, exchange: str, binding: Binding) -> list[ExchangeEvent]:
+    """Remove a binding. One without a label that is not there stands for all that differ from it by their labels:
+    whoever knows nothing of labels can remove them. Raises UnknownExchange or UnknownBinding."""
+    meant = [binding] if binding in _exchange(image, exchange, "exchange").bindings else []
+    if not meant and not binding.label:
+        meant = [
+            bound
+            for source, bound in image.ways.get((binding.topic, binding.exchange), ())
+            if source == exchange and bound is not None and bound.routing_key == binding.routing_key
+            and (bound.headers, bound.any) == (binding.headers, binding.any)
+        ]  # fmt: skip
+    if not meant:
+        raise UnknownBinding(f"exchange {exchange} has no such binding", field="binding")
+    return [BindingRemoved(exchange, bound) for bound in meant]
+
+
+def _exchange(image: MetadataImage, name: str, field: str) -> ExchangeRecord:
+    known = image.exchanges.get(name)
+    if known is None:
+        raise UnknownExchange(f"there is no exchange {name[:NAME_SHOWN]!r}", field=field)
+    return known
+
+
+def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
+    """Raises InvalidArgument, also for a routing key or headers that this kind of exchange ignores: the caller probably
+    meant an exchange of another kind."""
+    if bool(binding.topic) == bool(binding.exchange):
+        raise InvalidArgument("leads either to a topic or to an exchange", field="binding")
+    for name, field in ((binding.topic, "binding.topic"), (binding.exchange, "binding.exchange")):
+        if is_own(name):
+            raise InvalidArgument(f"{name[:50]} belongs to raftmq", field=field)
+    kind = exchange.kind
+    if binding.routing_key and kind not in (ExchangeKind.DIRECT, ExchangeKind.TOPIC):
+        raise InvalidArgument(
+            f"{exchange.name} is of kind {kind.name.lower()}, which looks at no routing key",
+            field="binding.routing_key",
+        )
+    if (binding.headers or binding.any) and kind is not ExchangeKind.HEADERS:
+        raise InvalidArgument(
+            f"{exchange.name} is of kind {kind.name.lower()}, which looks at no headers", field="binding.headers"
+        )
+    check_routing_key(binding.routing_key, "binding.routing_key")
+    if kind is ExchangeKind.TOPIC:
+        _check_pattern(binding.routing_key)
+    if binding.any and not binding.headers:
+        raise InvalidArgument("any of no headers fits nothing", field="binding.headers")
+    _check_headers(binding)
+    _check_label(binding.label, "binding.label")
+
+
+def _check_label(label: str, field: str) -> None:
+    size, most = len(label.encode()), SNS_LABEL_BYTES_MAX if label.startswith(SNS) else LABEL_BYTES_MAX
+    if size > most:
+        raise InvalidArgument(f"a label has at most {most} bytes, not {size}", field=field)
+
+
+def check_routing_key(routing_key: str, field: str) -> None:
+    """Raises InvalidArgument if the routing key is too long."""
+    size = len(routing_key.encode())
+    if size > ROUTING_KEY_BYTES_MAX:
+        raise InvalidArgument(f"a routing key has at most {ROUTING_KEY_BYTES_MAX} bytes, not {size}", field=field)
+
+
+def _check_pattern(pattern: str) -> None:
+    words = pattern.split(".")
+    if len(words) > PATTERN_WORDS_MAX:
+        raise InvalidArgument(
+            f"a pattern has at most {PATTERN_WORDS_MAX} words, not {len(words)}", field="binding.routing_key"
+        )
+    if any(len(word) > 1 and ("*" in word or "#" in word) for word in words):
+        raise InvalidArgument("'*' and '#' stand for whole words between dots", field="binding.routing_key")
+
+
+def _check_headers(binding: Binding) -> None:
+    names = [name for name, _ in binding.headers]
+    if len(names) > HEADERS_MAX:
+        raise InvalidArgument(f"a binding has at most {HEADERS_MAX} headers, not {len(names)}", field="binding.headers")
+    if len(set(names)) < len(names):
+        raise InvalidArgument("a binding names each header once", field="binding.headers")
+    for name, value in binding.headers:
+        if not 1 <= len(name.encode()) <= HEADER_NAME_BYTES_MAX:
+            raise InvalidArgument(f"a header's name has 1 to {HEADER_NAME_BYTES_MAX} bytes", field="binding.headers")
+        if len(value) > HEADER_VALUE_BYTES_MAX:
+            raise InvalidArgument(
+                f"a header's value has at most {HEADER_VALUE_BYTES_MAX} bytes, not {len(value)}",
+                field="binding.headers",
+            )

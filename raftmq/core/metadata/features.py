@@ -1,0 +1,219 @@
+"""Which features each cluster version added, and when a cluster may use them.
+
+A node that reads an unknown event or command stops the Raft group whose log contains it. So a leader proposes only
+events and commands of the *cluster version* or older. The cluster version is raised only to a version that every member
+understands. Each node reports the newest version that it understands when it registers; a node that is too old for the
+cluster is refused then.
+
+``BROUGHT`` lists the versions. A new cluster uses the newest common version of its nodes at once. After an upgrade, the
+cluster version stays for a while; until it rises, every node can be downgraded to the previous release: see
+``controller/control_loop.py``.
+
+Most commands in partitions need no separate check: commands about queue groups, and all commands of consumer groups,
+can only follow an event that is checked here. Any other new command must be checked against ``cluster_version``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import NodeId, ReplicaId
+from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.events import ClusterVersionRaised, Event, PartitionsAdded, TopicAltered, TopicCreated
+from raftmq.core.metadata.exchanges import SNS, BindingAdded, ExchangeDeclared, ExchangeEvent, ExchangeRelabelled
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
+from raftmq.core.metadata.quota import QuotaEvent
+from raftmq.core.metadata.users import KeyEvent, SessionEnded, UserEvent
+from raftmq.core.records.state import TopicKind
+from raftmq.errors import ClusterTooOld, NotReady
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
+
+CLUSTER_VERSION = 13
+"""The newest cluster version that this code understands."""
+BROUGHT = {
+    1: "topics, producers, message ids, sessions, operations",
+    2: "exchanges, queue groups, consumer groups and their expiry, limits on depth, quotas of clients",
+    3: "copies of dead letters that name the parking of which they are",
+    4: "drain rates that are shared by all partitions of a topic",
+    5: "limits on the depth of queue groups",
+    6: "a bound on what becomes of the messages of queue groups in one step",
+    7: "users who sign in with a password, rules for what users may do, batches of Kafka's producers as they came",
+    8: "more partitions for a topic, members of consumer groups that go back to earlier offsets",
+    9: "logouts that end a session, Kafka's settings that topics keep, offsets deleted of topics that a group left",
+    10: "transactions, topics that keep the newest record of each key",
+    11: "numbered transactions, queues and exchanges of RabbitMQ's clients, and the settings that came with them",
+    12: "queues and topics of the clients of SQS and SNS, access keys",
+    13: "metadata snapshots, and the corrected rules for queues, log compaction and timers",
+}
+"""The features that each version added, as texts for users."""
+NEW_CLUSTER = 1
+"""The version of a cluster that has just been formed. It may rise at once, as no node needs to be downgraded."""
+
+# From these versions on:
+OFFSETS_EXPIRE = 2  # coordinators may let groups without members expire
+PARKINGS_NAMED = 3  # leaders may propose commands of version 3 (``partition.commands.PARKINGS_VERSION``)
+DRAIN_SHARED = 4  # and of version 4; before, each partition's share of a drain rate is rounded up
+SWEEPS = 11  # leaders may propose commands of version 8: purges of queues, and releases that count as no delivery
+QUEUE_RULES = 6  # and of version 6; before, partitions apply older rules
+USERS = 7  # users may sign in with a password, and have rules
+KAFKA = 7  # leaders may append batches of ``CODEC_KAFKA``, and keep members of groups that speak Kafka's protocol
+MORE_PARTITIONS = 8  # the controller may add partitions to a topic
+REWIND = 8  # coordinators may propose commands of version 4 (``consumer_groups.commands``)
+LOGOUTS = 9  # the controller may end single sessions
+UNDERSCORES = 9  # names of topics may begin with "__"; before, nodes take these for their own
+OFFSETS_LEFT = 9  # coordinators may propose commands of version 5
+COMPACTION = 10  # topics may say that they are compacted, and leaders propose commands of version 7 for them
+TRANSACTIONS = 10  # there may be a topic of transactions, and with it all entries that belong to them
+NUMBERED_ENDS = 11  # coordinators may number the ends of transactions that keep their epoch
+AMQP = 11  # exchanges and bindings may have labels, and nodes may tell each other of queues in their memory
+FIRST_DELIVERIES = 12  # leaders may propose commands of version 9: groups keep the time of each first delivery
+RECORD_IDS = 12  # leaders may append batches with an id for each record (``records.batch.RECORD_IDS_VERSION``)
+SQS = 12  # topics may have the attributes of SQS's queues, and users access keys
+METADATA_SNAPSHOTS = 13  # nodes store the metadata image as rows, and the controller may truncate the metadata log
+COMPACTED_END = 13  # leaders may compact the newest batch: all nodes tell Kafka's clients of a gap at the end of a log
+
+
+def needed_for(event: Event) -> int:
+    """The lowest cluster version in which leaders may propose `event`."""
+    if isinstance(event, QueueGroupSet):
+        return max(2, QUEUE_GROUP_SETTINGS.since(event.settings))
+    if isinstance(event, ExchangeDeclared | BindingAdded) and (
+        label := event.binding.label if isinstance(event, BindingAdded) else event.label
+    ):
+        return SQS if label.startswith(SNS) else AMQP
+    if isinstance(event, ExchangeRelabelled | KeyEvent):
+        return SQS
+    if isinstance(event, ExchangeEvent | QueueGroupDeleted | QuotaEvent):
+        return 2
+    if isinstance(event, SessionEnded):
+        return LOGOUTS
+    if isinstance(event, UserEvent | RulesSet):
+        return USERS
+    if isinstance(event, PartitionsAdded):
+        return MORE_PARTITIONS
+    if isinstance(event, TopicCreated) and event.kind is not TopicKind.RECORDS:
+        return 2 if event.kind is TopicKind.CONSUMER_GROUPS else TRANSACTIONS
+    if isinstance(event, TopicCreated) and event.name.startswith("__"):
+        return max(UNDERSCORES, TOPIC_SETTINGS.since(event.settings))
+    return TOPIC_SETTINGS.since(event.settings) if isinstance(event, TopicCreated | TopicAltered) else 1
+
+
+@frozen
+class VersionStatus:
+    """The cluster version, and the nodes that prevent it from rising."""
+
+    version: int
+    newest: int
+    """The newest version that any node understands. The cluster can use it once all nodes understand it."""
+    behind: tuple[NodeId, ...]
+    """Nodes that do not understand the newest version, ascending."""
+    unheard: tuple[NodeId, ...]
+    """Nodes that have not reported yet which version they understand, ascending."""
+
+
+def standing(image: MetadataImage, members: Iterable[ReplicaId]) -> VersionStatus:
+    """Report how far the cluster version can rise, and which nodes prevent more. `members`: as in ``allowed``."""
+    newest = max([image.cluster_version, *(node.max_cluster_version for node in image.nodes.values())])
+    unheard = _unheard(image, members)
+    behind = [
+        number
+        for number, node in sorted(image.nodes.items())
+        if node.max_cluster_version < newest and number not in unheard
+    ]
+    return VersionStatus(image.cluster_version, newest, tuple(behind), tuple(unheard))
+
+
+def allowed(image: MetadataImage, members: Iterable[ReplicaId], decided: Sequence[Event]) -> list[Event]:
+    """Return the events `decided`, preceded by an event that raises the cluster version if they need a newer version.
+
+    `members`: the replicas of the metadata, whether their nodes have registered or not. Raises ClusterTooOld, and
+    NotReady while a member has not reported yet which version it understands.
+    """
+    needed = max((needed_for(event) for event in decided), default=1)
+    if needed <= image.cluster_version:
+        return list(decided)
+    raised_to(needed, image, members)  # raises an error if a member does not understand the version
+    if image.cluster_version != NEW_CLUSTER:
+        raise ClusterTooOld(
+            f"this needs cluster version {needed}. The cluster stays at {image.cluster_version} for now, so that its "
+            "nodes can be put back to the version before; 'raftmq cluster upgrade' raises it",
+            metadata={"needed_version": str(needed), "cluster_version": str(image.cluster_version)},
+        )
+    return [ClusterVersionRaised(common(image, members)), *decided]
+
+
+def common(image: MetadataImage, members: Iterable[ReplicaId]) -> int:
+    """The newest version that all members and this code understand. 0 if the cluster uses that version already, or a
+    member has not reported yet which version it understands."""
+    if not image.nodes or _unheard(image, members):
+        return 0
+    newest = min(CLUSTER_VERSION, *(node.max_cluster_version for node in image.nodes.values()))
+    return newest if newest > image.cluster_version else 0
+
+
+def raised_to(version: int, image: MetadataImage, members: Iterable[ReplicaId]) -> list[Event]:
+    """Raise the cluster version to `version`. Returns no events if the cluster uses it already. Raises the errors of
+    ``allowed``."""
+    if version <= image.cluster_version:
+        return []
+    too_old = [node for node, known in sorted(image.nodes.items()) if known.max_cluster_version < version]
+    if too_old:
+        nodes = ", ".join(map(str, too_old))
+        raise ClusterTooOld(
+            f"this needs cluster version {version}, which node {nodes} does not understand: upgrade it first",
+            metadata={"nodes": nodes, "needed_version": str(version), "cluster_version": str(image.cluster_version)},
+        )
+    if unheard := _unheard(image, members):
+        nodes = ", ".join(map(str, unheard))
+        raise NotReady(f"this needs cluster version {version}, and node {nodes} has yet to register: try again")
+    return [ClusterVersionRaised(version)]
+
+
+@frozen
+class Hold:
+    """Why the cluster version has not risen although all nodes understand a newer version. It waits so that the nodes
+    can still be downgraded."""
+
+    version: int
+    """The newer version."""
+    rises_in_ms: int | None
+    """When the cluster version rises. None: it does not rise by itself, because of the nodes in `held_by` and
+    `away`."""
+    held_by: tuple[NodeId, ...] = ()
+    """Nodes whose cluster.yml leaves the raise to an operator, ascending."""
+    away: tuple[NodeId, ...] = ()
+    """Fenced nodes, ascending: they may come back with an older release."""
+
+
+def hold(
+    image: MetadataImage, members: Iterable[ReplicaId], windows: Mapping[NodeId, int], elapsed_ms: int
+) -> Hold | None:
+    """Return why the cluster version does not rise yet, or None if it may rise, or has no reason to.
+
+    `windows`: for each node the time in milliseconds, by its configuration, that the version stays after all nodes
+    understand the next one; 0: until an operator raises the version. `elapsed_ms`: how long all nodes have understood
+    it.
+    """
+    version = common(image, members)
+    if not version or image.cluster_version == NEW_CLUSTER:
+        return None
+    held_by = tuple(node for node in sorted(image.nodes) if not windows[node])
+    away = tuple(number for number, node in sorted(image.nodes.items()) if node.fenced)
+    if held_by or away:
+        return Hold(version, None, held_by, away)
+    left_ms = max(windows.values()) - elapsed_ms
+    return Hold(version, left_ms) if left_ms > 0 else None
+
+
+def _unheard(image: MetadataImage, members: Iterable[ReplicaId]) -> list[NodeId]:
+    """Nodes that have not reported yet which cluster version they understand. These are initial members that have not
+    registered yet, and nodes whose disk was replaced, as the new process may run another release than the old one.
+
+    A fenced node counts with the version that it reported. A removed node does not count, though it may stay a member
+    until another node has taken over its vote.
+    """
+    removed = {replica.node for replica in image.removed}
+    unknown = {member.node for member in members if member.node not in image.nodes} - removed
+    return sorted(unknown | {number for number, node in image.nodes.items() if not node.boot_count})

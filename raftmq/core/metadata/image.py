@@ -1,0 +1,491 @@
+"""The metadata image: the immutable state of the cluster at one version. Replaying an event returns a new image.
+
+All nodes have the same image at the same version. Readers may keep an image for any time, as it never changes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field, fields, replace
+from enum import IntEnum
+from hashlib import blake2b
+from typing import Any
+
+from raftmq.common.auth.rules import Rules, all_rules, with_rules
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
+from raftmq.core.metadata import events
+from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.checks import fits, present
+from raftmq.core.metadata.events import Event, OperationKind
+from raftmq.core.metadata.exchanges import (
+    ExchangeEvent,
+    ExchangeRecord,
+    Ways,
+    index_ways,
+    replay_exchange,
+    without_ways_to,
+)
+from raftmq.core.metadata.maps import SharedMap, differences, with_changes, without
+from raftmq.core.metadata.queue_groups import QueueGroupEvent, QueueGroupRecord, replay_queue_group
+from raftmq.core.metadata.quota import QuotaEvent, Quotas, replay_quota
+from raftmq.core.metadata.users import NO_USERS, UserEvent, Users, replay_user
+from raftmq.core.records.state import PoisonEntry, TopicKind
+from raftmq.settings import TopicSettings
+
+FIRST_PRODUCER_ID = ProducerId(1)
+OPERATIONS_KEPT = 100
+"""How many ended operations stay in the image."""
+
+
+@frozen
+class NodeRecord(events.NodeRegistered):
+    """A node that has registered."""
+
+    fenced: bool
+    leaving: bool = False
+    """The node is drained, or being drained: it gets no new replicas."""
+
+
+@frozen
+class PartitionRecord(events.PartitionAssigned):
+    """A partition in the image."""
+
+    move: events.MoveBegun | None = None
+    """The move that is under way."""
+    moves: int = 0
+    """How many times the replicas have changed. 0: `replicas` are the group's initial replicas."""
+    added_ms: int = 0
+    """When the partition was added to its topic, by the clock of the controller's leader. 0: the topic was created with
+    it."""
+
+    @property
+    def replicas_after(self) -> tuple[ReplicaId, ...]:
+        """The replicas after the move that is under way."""
+        move = self.move
+        if move is None:
+            return self.replicas
+        return tuple(move.target if replica == move.source else replica for replica in self.replicas)
+
+
+@frozen
+class TopicRecord:
+    topic_id: int
+    """Counts from 1. An id is never reused, not even for a new topic with the name of a deleted topic."""
+    name: str
+    replication_factor: int
+    partitions: tuple[PartitionRecord, ...]
+    """Sorted by partition number."""
+    settings: TopicSettings
+    version: int = 1
+    """Rises by one whenever the settings are altered, or partitions are added."""
+    kind: TopicKind = TopicKind.RECORDS
+
+    @property
+    def replicas(self) -> int:
+        """Of each partition. Fewer than `replication_factor` after a restore to a cluster of fewer nodes."""
+        return max((len(partition.replicas) for partition in self.partitions), default=self.replication_factor)
+
+
+class OperationState(IntEnum):
+    """The state of an operation. The numbers are on disk: never change or reuse a number."""
+
+    RUNNING = 1
+    CANCELLING = 2
+    """The operation begins no further moves. Moves under way are reverted or, if they can no longer be reverted,
+    completed."""
+    DONE = 3
+    CANCELLED = 4
+
+
+@frozen
+class OperationRecord(events.OperationStarted):
+    """An operation. `wall_ms`: when it started."""
+
+    state: OperationState = OperationState.RUNNING
+    reason: str = ""
+    """Why the operation ended. Empty if `state` needs no explanation."""
+    ended_ms: int = 0
+
+    @property
+    def id(self) -> int:
+        return self.operation
+
+    @property
+    def is_over(self) -> bool:
+        return self.state in (OperationState.DONE, OperationState.CANCELLED)
+
+
+VACANT = StoreId(1)
+"""Stands for the missing disk of a node whose disk was given up. No real disk has this id: ids are random numbers below
+2**63."""
+
+
+def is_vacant(replica: ReplicaId) -> bool:
+    return replica.store == VACANT
+
+
+def taken(replicas: Iterable[ReplicaId]) -> tuple[ReplicaId, ...]:
+    """The replicas that have a disk. Only a partition that was recovered without a majority, and has not got all its
+    replicas back yet, has others."""
+    return tuple(replica for replica in replicas if not is_vacant(replica))
+
+
+def _fields_of(event: Event) -> dict[str, Any]:
+    """For the record that extends `event`."""
+    return {field.name: getattr(event, field.name) for field in fields(event)}
+
+
+@frozen
+class Load:
+    """How many replicas a node holds already."""
+
+    replicas: int = 0
+    leaders: int = 0
+    """Partitions whose preferred leader is this node."""
+
+
+def _loaded(
+    loads: Mapping[NodeId, Load], added: Iterable[PartitionRecord], removed: Iterable[PartitionRecord] = ()
+) -> Mapping[NodeId, Load]:
+    counts = {node: [load.replicas, load.leaders] for node, load in loads.items()}
+    for partitions, step in ((added, 1), (removed, -1)):
+        for partition in partitions:
+            for place, replica in enumerate(partition.replicas_after):
+                count = counts.setdefault(replica.node, [0, 0])
+                count[0] += step
+                count[1] += 0 if place else step
+    return SharedMap({node: Load(*count) for node, count in sorted(counts.items()) if count[0]})
+
+
+def _empty() -> Mapping[Any, Any]:
+    return SharedMap()
+
+
+@dataclass(frozen=True, slots=True)
+class MetadataImage:
+    """Nodes, topics, assignments and counters at one version.
+
+    Invariants: `groups` indexes exactly the partitions of `topics`, and the fields from `topic_names` on follow from
+    those before them; every group id, topic id and producer id in use is lower than its `next_` counter; the counters
+    never fall.
+    """
+
+    version: LogIndex = LogIndex(0)
+    """Log index of the last entry that changed the image."""
+    nodes: Mapping[NodeId, NodeRecord] = field(default_factory=_empty)
+    topics: Mapping[str, TopicRecord] = field(default_factory=_empty)
+    groups: Mapping[GroupId, tuple[str, PartitionId]] = field(default_factory=_empty)
+    """For each group its topic in `topics`, and its partition number."""
+    next_group_id: GroupId = GroupId(1)
+    next_topic_id: int = 1
+    next_producer_id: ProducerId = FIRST_PRODUCER_ID
+    cluster_version: int = 1
+    """Leaders propose only events and commands of this version or older."""
+    operations: Mapping[int, OperationRecord] = field(default_factory=_empty)
+    """All running operations, and the newest `OPERATIONS_KEPT` ended operations."""
+    next_operation_id: int = 1
+    removed: frozenset[ReplicaId] = frozenset()
+    """Disks that were removed from the cluster. They cannot come back."""
+    queue_groups: Mapping[int, QueueGroupRecord] = field(default_factory=_empty)
+    next_queue_group_id: int = 1
+    quotas: Quotas = field(default_factory=_empty)
+    exchanges: Mapping[str, ExchangeRecord] = field(default_factory=_empty)
+    """The topics and exchanges that bindings and alternates name all exist."""
+    users: Users = NO_USERS
+    rules: Rules = field(default_factory=dict)
+    topic_names: Mapping[int, str] = field(default_factory=_empty)
+    """By topic id."""
+    loads: Mapping[NodeId, Load] = field(default_factory=_empty)
+    """Of each node that has replicas, as they will be after the moves that are under way."""
+    queue_groups_by_topic: Mapping[int, tuple[QueueGroupRecord, ...]] = field(default_factory=_empty)
+    ways: Ways = field(default_factory=_empty)
+    """What leads to each topic and exchange."""
+    binding_count: int = 0
+
+    def topic_by_id(self, topic_id: int) -> TopicRecord | None:
+        name = self.topic_names.get(topic_id)
+        return None if name is None else self.topics[name]
+
+    def queue_groups_of(self, topic_id: int) -> tuple[QueueGroupRecord, ...]:
+        """Ordered by id."""
+        return self.queue_groups_by_topic.get(topic_id, ())
+
+    def partitions(self) -> Iterator[tuple[TopicRecord, PartitionRecord]]:
+        return ((topic, partition) for topic in self.topics.values() for partition in topic.partitions)
+
+    def partition(self, group: GroupId) -> tuple[TopicRecord, PartitionRecord] | None:
+        """The partition that `group` replicates. None if it does not exist, or was deleted."""
+        found = self.groups.get(group)
+        if found is None:
+            return None
+        topic = self.topics[found[0]]
+        return topic, topic.partitions[found[1]]
+
+    def grown_since(self, before: MetadataImage) -> list[GroupId]:
+        """The partitions that were there `before`, of topics that have more partitions now."""
+        return [
+            partition.group
+            for old, topic in differences(before.topics, self.topics)
+            if old is not None and topic is not None and len(old.partitions) < len(topic.partitions)
+            for partition in old.partitions
+        ]
+
+    def has_heard_of(self, topic_id: int) -> bool:
+        """Whether the topic was created before this version. If it was and is not in `topics`, it has been deleted. If
+        it was not, this image does not show whether the topic exists: the node's image may be old. (A node that only
+        the controller's leader cannot reach does not notice that its image is old.)
+        """
+        return topic_id < self.next_topic_id
+
+    def running(self) -> list[OperationRecord]:
+        """Operations that have not ended, oldest first."""
+        return [operation for _, operation in sorted(self.operations.items()) if not operation.is_over]
+
+    def moves_of(self, operation: int) -> list[PartitionRecord]:
+        """Partitions in which a move of this operation is under way, sorted by group."""
+        moving = (
+            partition
+            for _, partition in self.partitions()
+            if partition.move is not None and partition.move.operation == operation
+        )
+        return sorted(moving, key=lambda partition: partition.group)
+
+    def addresses(self) -> dict[NodeId, tuple[str, int]]:
+        """The peer addresses of nodes that are being added or removed."""
+        return {
+            operation.node: (operation.peer_host, operation.peer_port)
+            for operation in self.running()
+            if operation.peer_host
+        }
+
+    def admits(self, replica: ReplicaId) -> bool:
+        """Whether the disk belongs to a node of the cluster, or to a node that is being added."""
+        known = self.nodes.get(replica.node)
+        return (known is not None and known.id == replica) or any(
+            operation.kind is OperationKind.ADD_NODE and operation.replica == replica for operation in self.running()
+        )
+
+    def has_removed(self, node: NodeId) -> bool:
+        """Whether the node was in the cluster, and is not, nor being added anew."""
+        return (
+            node not in self.nodes
+            and any(disk.node == node for disk in self.removed)
+            and not any(
+                operation.kind is OperationKind.ADD_NODE and operation.node == node for operation in self.running()
+            )
+        )
+
+    def replay(self, event: Event) -> MetadataImage:
+        """Return the image after `event`. The caller sets the new version with `at`. Raises PoisonEntry if the event
+        contradicts the image."""
+        if isinstance(event, QueueGroupEvent):
+            return replay_queue_group(self, event)
+        if isinstance(event, QuotaEvent):
+            return replace(self, quotas=replay_quota(self.quotas, event))
+        if isinstance(event, UserEvent):
+            return replace(self, users=replay_user(self.users, event))
+        if isinstance(event, RulesSet):
+            return replace(self, rules=with_rules(self.rules, event.rules))
+        if isinstance(event, ExchangeEvent):
+            return replay_exchange(self, event)
+        match event:
+            case events.NodeRegistered():
+                return self._register(event)
+            case events.NodeFenced(node) | events.NodeUnfenced(node):
+                if node not in self.nodes:
+                    raise PoisonEntry(f"node {node} is fenced or unfenced, but has never registered")
+                return self._with_node(node, fenced=isinstance(event, events.NodeFenced))
+            case events.TopicCreated():
+                return self._create(event)
+            case events.TopicAltered(topic_id, settings):
+                topic = self._topic(topic_id, "altered")
+                return self._with_topic(replace(topic, settings=settings, version=topic.version + 1))
+            case events.PartitionsAdded():
+                return self._add_partitions(event)
+            case events.TopicDeleted(topic_id):
+                return self._delete(topic_id)
+            case events.ProducerIdsAllocated(_, first, count):
+                fits(first == self.next_producer_id and count > 0, event)
+                return replace(self, next_producer_id=ProducerId(first + count))
+            case events.ClusterVersionRaised(version):
+                fits(version > self.cluster_version, event)
+                return replace(self, cluster_version=version)
+            case events.AssignmentChanged(group, replicas):
+                fits(len(replicas) > 0, event)
+                partition = self._known(event, group)
+                return self._with_partition(replace(partition, replicas=replicas, move=None, moves=partition.moves + 1))
+            case events.OperationStarted():
+                return self._start(event)
+            case events.MoveBegun():
+                return self._begin_move(event)
+            case events.MoveAbandoned(group):
+                partition = self._known(event, group)
+                fits(partition.move is not None, event)
+                return self._with_partition(replace(partition, move=None))
+            case events.OperationCancelled(operation):
+                return self._cancel(event, operation)
+            case events.OperationEnded():
+                return self._end(event)
+
+    def at(self, version: LogIndex) -> MetadataImage:
+        """The same image with another version: the log index of the entry that was replayed."""
+        return replace(self, version=version)
+
+    def reindexed(self) -> MetadataImage:
+        """Return the image with its indexes rebuilt from its records. Snapshots store only the records."""
+        by_topic: dict[int, tuple[QueueGroupRecord, ...]] = {}
+        for _, group in sorted(self.queue_groups.items()):
+            by_topic[group.topic_id] = (*by_topic.get(group.topic_id, ()), group)
+        places = {partition.group: (topic.name, partition.partition) for topic, partition in self.partitions()}
+        return replace(
+            self,
+            groups=SharedMap(dict(sorted(places.items()))),
+            topic_names=SharedMap({topic.topic_id: name for name, topic in self.topics.items()}),
+            loads=_loaded({}, (partition for _, partition in self.partitions())),
+            queue_groups_by_topic=SharedMap(by_topic),
+            ways=index_ways(self.exchanges.values()),
+            binding_count=sum(len(exchange.bindings) for exchange in self.exchanges.values()),
+        )
+
+    def digest(self) -> str:
+        """A digest of the image, 32 hexadecimal digits. Nodes with the same release of raftmq compute the same digest
+        for equal images."""
+        content = (
+            self.version,
+            sorted(self.nodes.items()),
+            sorted(self.topics.items()),
+            self.next_group_id,
+            self.next_topic_id,
+            self.next_producer_id,
+            self.cluster_version,
+            sorted(self.operations.items()),
+            self.next_operation_id,
+            sorted(self.removed),
+            sorted(self.queue_groups.items()),
+            self.next_queue_group_id,
+            sorted(self.exchanges.items()),
+            sorted(self.quotas.items()),
+            self.users.content(),
+            all_rules(self.rules),
+        )
+        return blake2b(repr(content).encode(), digest_size=16).hexdigest()
+
+    def _register(self, event: events.NodeRegistered) -> MetadataImage:
+        known = self.nodes.get(event.id.node)
+        registration = _fields_of(event)
+        # A new node is not fenced: its registration shows that it is running.
+        node = NodeRecord(**registration, fenced=False) if known is None else replace(known, **registration)
+        return replace(self, nodes=with_changes(self.nodes, {event.id.node: node}))
+
+    def _with_node(self, node: NodeId, **changes: Any) -> MetadataImage:
+        return replace(self, nodes=with_changes(self.nodes, {node: replace(self.nodes[node], **changes)}))
+
+    def _create(self, event: events.TopicCreated) -> MetadataImage:
+        fits(event.name not in self.topics and event.topic_id == self.next_topic_id, event)
+        topic = TopicRecord(event.topic_id, event.name, event.replication_factor, (), event.settings, kind=event.kind)
+        names = with_changes(self.topic_names, {event.topic_id: event.name})
+        return replace(self, topic_names=names, next_topic_id=self.next_topic_id + 1)._with_partitions(topic, event, 0)
+
+    def _add_partitions(self, event: events.PartitionsAdded) -> MetadataImage:
+        topic = self._topic(event.topic_id, "given partitions")
+        return self._with_partitions(replace(topic, version=topic.version + 1), event, event.wall_ms)
+
+    def _with_partitions(
+        self, topic: TopicRecord, event: events.TopicCreated | events.PartitionsAdded, added_ms: int
+    ) -> MetadataImage:
+        """Return the image with `topic` and its new partitions, which are those of `event`."""
+        added = tuple(
+            PartitionRecord(assigned.group, assigned.partition, assigned.replicas, added_ms=added_ms)
+            for assigned in event.partitions
+        )
+        for number, partition in enumerate(added):
+            fits(partition.partition == len(topic.partitions) + number, event)
+            fits(partition.group == self.next_group_id + number and len(partition.replicas) > 0, event)
+        places = {partition.group: (topic.name, partition.partition) for partition in added}
+        image = self._with_topic(replace(topic, partitions=topic.partitions + added))
+        next_group_id = GroupId(self.next_group_id + len(added))
+        groups, loads = with_changes(self.groups, places), _loaded(self.loads, added)
+        return replace(image, groups=groups, loads=loads, next_group_id=next_group_id)
+
+    def _with_topic(self, topic: TopicRecord) -> MetadataImage:
+        return replace(self, topics=with_changes(self.topics, {topic.name: topic}))
+
+    def _topic(self, topic_id: int, what: str) -> TopicRecord:
+        topic = self.topic_by_id(topic_id)
+        if topic is None:
+            raise PoisonEntry(f"topic {topic_id} is {what}, but does not exist")
+        return topic
+
+    def _delete(self, topic_id: int) -> MetadataImage:
+        topic = self._topic(topic_id, "deleted")
+        image = replace(
+            self,
+            topics=without(self.topics, [topic.name]),
+            topic_names=without(self.topic_names, [topic_id]),
+            groups=without(self.groups, [partition.group for partition in topic.partitions]),
+            loads=_loaded(self.loads, (), topic.partitions),
+            queue_groups=without(self.queue_groups, [queue.id for queue in self.queue_groups_of(topic_id)]),
+            queue_groups_by_topic=without(self.queue_groups_by_topic, [topic_id]),
+        )
+        return without_ways_to(image, topic.name)
+
+    # -- operations --------------------------------------------------------------------------------------------------
+
+    def _start(self, event: events.OperationStarted) -> MetadataImage:
+        fits(event.operation == self.next_operation_id, event)
+        started = OperationRecord(**_fields_of(event))
+        over = [number for number, known in sorted(self.operations.items()) if known.is_over]
+        kept = without(self.operations, over[: max(0, len(over) - OPERATIONS_KEPT)])
+        image = replace(
+            self, operations=with_changes(kept, {event.operation: started}), next_operation_id=event.operation + 1
+        )
+        known = image.nodes.get(event.node)
+        if event.kind is OperationKind.MOVE_REPLICA or known is None:
+            return image
+        if event.kind is OperationKind.REMOVE_NODE:
+            gone = without(image.nodes, [event.node])
+            return replace(image, nodes=gone, removed=image.removed | {known.id})
+        if event.kind is OperationKind.REPAIR_NODE:
+            assert event.replica is not None, "a repair names the new disk"
+            if known.id == event.replica:
+                return image
+            # The node reports the new disk's boot count when it registers.
+            return image._with_node(event.node, id=event.replica, boot_count=BootCount(0))
+        return image._with_node(event.node, leaving=event.kind is OperationKind.DRAIN_NODE)
+
+    def _begin_move(self, move: events.MoveBegun) -> MetadataImage:
+        partition = self._known(move, move.group)
+        nodes = {replica.node for replica in partition.replicas if replica != move.source}
+        fits(partition.move is None and move.source in partition.replicas and move.target.node not in nodes, move)
+        fits(move.target not in partition.replicas and move.operation in self.operations, move)
+        return self._with_partition(replace(partition, move=move))
+
+    def _cancel(self, event: Event, operation: int) -> MetadataImage:
+        known = present(self.operations.get(operation), event)
+        fits(known.state is OperationState.RUNNING, event)
+        return self._with_operation(replace(known, state=OperationState.CANCELLING))
+
+    def _end(self, event: events.OperationEnded) -> MetadataImage:
+        known = present(self.operations.get(event.operation), event)
+        fits(not known.is_over and not self.moves_of(event.operation), event)
+        state = OperationState.CANCELLED if event.is_cancelled else OperationState.DONE
+        image = self._with_operation(replace(known, state=state, reason=event.reason, ended_ms=event.wall_ms))
+        if event.is_cancelled and known.kind is OperationKind.DRAIN_NODE and known.node in self.nodes:
+            return image._with_node(known.node, leaving=False)
+        return image
+
+    def _with_operation(self, operation: OperationRecord) -> MetadataImage:
+        return replace(self, operations=with_changes(self.operations, {operation.id: operation}))
+
+    # -- partitions --------------------------------------------------------------------------------------------------
+
+    def _known(self, event: Event, group: GroupId) -> PartitionRecord:
+        return present(self.partition(group), event)[1]
+
+    def _with_partition(self, changed: PartitionRecord) -> MetadataImage:
+        topic = self.topics[self.groups[changed.group][0]]
+        partitions = list(topic.partitions)
+        loads = _loaded(self.loads, [changed], [partitions[changed.partition]])
+        partitions[changed.partition] = changed
+        return replace(self, loads=loads)._with_topic(replace(topic, partitions=tuple(partitions)))

@@ -1,0 +1,106 @@
+"""Nodes: decisions of the controller's leader on their registration and fencing. ``topics`` explains decisions."""
+
+from __future__ import annotations
+
+import re
+
+from raftmq.common.ids import NodeId, ProducerId
+from raftmq.core.metadata.checks import check_range
+from raftmq.core.metadata.events import Event, NodeFenced, NodeRegistered, NodeUnfenced, ProducerIdsAllocated
+from raftmq.core.metadata.image import MetadataImage, NodeRecord
+from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownNode
+
+REMOVED_FIELD = "id.store"
+PRODUCER_ID_BLOCK = 1000
+"""How many producer ids a node gets with each allocation."""
+
+_NODE_ID_MAX = 2**31 - 1
+_STORE_ID_MAX = 2**63 - 1
+_PORT_MAX = 65_535
+_TEXT_MAX = 253
+"""The greatest length of a host and of a rack in characters, which is the limit for names in DNS."""
+_HOST = re.compile(r"[!-.0-Z\\^-~]{1,253}")
+"""Printable ASCII without blanks, slashes and brackets, as other nodes use hosts in gRPC targets and in logs."""
+
+
+def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
+    """Register a node with its id and addresses. Returns no events if the image has the same registration already.
+
+    Raises InvalidArgument, or PreconditionFailed: the node id is registered with another disk, the disk was removed
+    from the cluster or is an older copy, or the node does not understand the cluster version.
+    """
+    _check_registration(event)
+    if event.max_cluster_version < image.cluster_version:
+        raise PreconditionFailed(
+            f"the cluster uses version {image.cluster_version}, this node understands {event.max_cluster_version}: "
+            "upgrade it",
+            field="max_cluster_version",
+        )
+    known = image.nodes.get(event.id.node)
+    if event.id in image.removed:
+        raise was_removed(event.id.node)
+    if known is None:
+        return [event]
+    if known.id != event.id:
+        raise PreconditionFailed(
+            f"node {event.id.node} is registered with store {known.id.store:x}, this one is {event.id.store:x}: "
+            "its disk was replaced or emptied. Restore the old directory, or have the node repaired",
+            field="id.store",
+        )
+    if event.boot_count < known.boot_count:
+        raise PreconditionFailed(
+            f"node {event.id.node} has started {known.boot_count} times, its disk says {event.boot_count}: "
+            "the directory is an older copy",
+            field="boot",
+        )
+    # Replaying the event shows whether anything changes. A comparison of fields would have to be extended with each new
+    # field.
+    return [] if image.replay(event).nodes == image.nodes else [event]
+
+
+def was_removed(node: NodeId) -> PreconditionFailed:
+    """What a node is told that does not belong to the cluster any more."""
+    return PreconditionFailed(
+        f"node {node} was removed from the cluster: stop it, or empty its data directory and add it anew",
+        field=REMOVED_FIELD,
+    )
+
+
+def set_fenced(image: MetadataImage, node: NodeId, fenced: bool) -> list[Event]:
+    """Fence a node whose session has expired, or unfence one whose heartbeats arrive again. Raises UnknownNode."""
+    if _registered(image, node).fenced == fenced:
+        return []
+    return [NodeFenced(node) if fenced else NodeUnfenced(node)]
+
+
+def _registered(image: MetadataImage, node: NodeId) -> NodeRecord:
+    known = image.nodes.get(node)
+    if known is None:
+        raise UnknownNode(f"node {node} has never registered", field="node")
+    return known
+
+
+def check_host(host: str, field: str) -> None:
+    """Raises InvalidArgument if `host` is not a valid name or address of a node."""
+    if not _HOST.fullmatch(host):
+        raise InvalidArgument(
+            f"a host is 1 to {_TEXT_MAX} printable characters without blanks, '/', '[', ']'", field=field
+        )
+
+
+def _check_registration(event: NodeRegistered) -> None:
+    check_range(event.id.node, 1, _NODE_ID_MAX, "id.node")
+    check_range(event.id.store, 1, _STORE_ID_MAX, "id.store")
+    check_range(event.boot_count, 1, _STORE_ID_MAX, "boot")
+    check_host(event.host, "host")
+    check_host(event.peer_host, "peer_host")
+    check_range(len(event.rack), 0, _TEXT_MAX, "rack")
+    check_range(event.client_port, 1, _PORT_MAX, "client_port")
+    check_range(event.peer_port, 1, _PORT_MAX, "peer_port")
+    check_range(event.http_port, 0, _PORT_MAX, "http_port")
+
+
+def allocate_producer_ids(image: MetadataImage, node: NodeId) -> list[Event]:
+    """Allocate a block of producer ids that only `node` will assign to producers. Raises UnknownNode."""
+    _registered(image, node)
+    return [ProducerIdsAllocated(node, ProducerId(image.next_producer_id), PRODUCER_ID_BLOCK)]

@@ -1,0 +1,518 @@
+"""Operations: long-running changes of the cluster's nodes and of the replicas that they hold. The controller's leader
+uses these functions to decide whether an operation may begin, which replicas it moves next, and when it has ended.
+
+As in ``topics``, the functions only return events, and an error names the field of the request. Facts that are not in
+the metadata image (which disk answers at an address, which replicas are in sync) are passed as arguments.
+
+**Disks that are given up**, when partitions that lost their majority are recovered without these disks:
+
+    node 2, disk a  ──>  removed: disk a          the disk is no member any more, and cannot come back
+                         node 2: *vacant*         the node keeps its id, addresses and rack, and waits for a new disk
+    partition on a  ──>  partition on node 2, vacant
+
+``repair-node`` then registers a new disk for the node, as for any node that has lost its disk. All of this is written
+as events that every version of raftmq knows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from itertools import islice
+
+from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId
+from raftmq.core.metadata.events import (
+    AssignmentChanged,
+    Event,
+    MoveAbandoned,
+    MoveBegun,
+    NodeFenced,
+    NodeRegistered,
+    OperationCancelled,
+    OperationEnded,
+    OperationKind,
+    OperationStarted,
+)
+from raftmq.core.metadata.image import (
+    VACANT,
+    Load,
+    MetadataImage,
+    NodeRecord,
+    OperationRecord,
+    OperationState,
+    PartitionRecord,
+    TopicRecord,
+    taken,
+)
+from raftmq.core.metadata.nodes import check_host
+from raftmq.core.metadata.placement import VOTERS_LEAST, Candidate, substitute
+from raftmq.core.raft.membership import majority
+from raftmq.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    NotEnoughReplicas,
+    PreconditionFailed,
+    UnknownNode,
+    UnknownOperation,
+    UnknownPartition,
+    UnknownTopic,
+)
+
+MOVES_AT_ONCE = 3
+"""Replicas that an operation moves in parallel. Each move sends a whole log to a node that serves clients meanwhile."""
+
+InSync = Mapping[GroupId, Collection[NodeId]]
+"""For each group the nodes whose replicas are in sync, as reported by the group's leader. A group without a leader is
+missing, or has no nodes."""
+
+_NO_GROUP, _NO_NODE = GroupId(0), NodeId(0)
+_PORT_MAX = 65_535
+NAME_SHOWN = 100
+"""Characters of a name from a request that an error repeats."""
+
+
+# -- beginning an operation ----------------------------------------------------------------------------------------
+
+
+def add_node(
+    image: MetadataImage, node: NodeId, answered: ReplicaId, peer_host: str, peer_port: int, wall_ms: int
+) -> list[Event]:
+    """Add the node with the disk that `answered` at the address, or take a drained node back into use.
+
+    Raises AlreadyExists, PreconditionFailed.
+    """
+    if answered.node != node:
+        raise PreconditionFailed(
+            f"{peer_host}:{peer_port} is answered by node {answered.node}, not by node {node}", field="peer_port"
+        )
+    _refuse_busy(image, node)
+    known = image.nodes.get(node)
+    if known is not None and known.id != answered:
+        raise PreconditionFailed(
+            f"node {node} is in the cluster with another disk, which this one may take the place of: repair the node",
+            field="node_id",
+        )
+    if known is not None and not known.leaving:
+        raise AlreadyExists(f"node {node} is in the cluster", field="node_id")
+    if answered in image.removed:
+        raise PreconditionFailed(
+            f"the disk of node {node} was removed from the cluster: empty its data directory first", field="node_id"
+        )
+    return [_started(image, OperationKind.ADD_NODE, node, wall_ms, answered, peer=(peer_host, peer_port))]
+
+
+def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int) -> list[Event]:
+    """Raises UnknownNode, AlreadyExists (the node is drained already), PreconditionFailed (no other node could take its
+    replicas, or too few nodes would stay for the controller), NotEnoughReplicas (a partition would lose its quorum
+    during the move)."""
+    known = _node(image, node, "node_id")
+    _refuse_busy(image, node)
+    if known.leaving:
+        raise AlreadyExists(f"node {node} is drained already", field="node_id")
+    _refuse_last(image, node)
+    held = _held(image, lambda replica: replica.node == node)
+    takers = _takers(image, node)
+    for topic, partition in held:
+        _healthy(topic, partition, node, in_sync, "node_id")
+        if not _can_move(partition, takers):
+            raise PreconditionFailed(
+                f"partition {partition.partition} of {topic.name} has replicas on nodes {_nodes(partition)}, and no "
+                f"other node is live and stays: its {topic.replicas} replicas need another node first",
+                field="node_id",
+            )
+    return [_started(image, OperationKind.DRAIN_NODE, node, wall_ms, known.id, moves=len(held))]
+
+
+def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]:
+    """Raises UnknownNode, or PreconditionFailed (the node is not drained, holds replicas, or too few nodes would
+    stay)."""
+    known = _node(image, node, "node_id")
+    _refuse_busy(image, node)
+    if not known.leaving:
+        raise PreconditionFailed(f"node {node} is not drained: drain it first", field="node_id")
+    if held := _held(image, lambda replica: replica.node == node, is_coming_too=True):
+        topic, partition = held[0]
+        raise PreconditionFailed(
+            f"node {node} holds {len(held)} replicas, or is to get them (one of partition {partition.partition} of "
+            f"{topic.name}): drain it first",
+            field="node_id",
+        )
+    _refuse_last(image, node)
+    peer = known.peer_host, known.peer_port
+    return [_started(image, OperationKind.REMOVE_NODE, node, wall_ms, known.id, peer=peer)]
+
+
+def repair_node(image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync: InSync, wall_ms: int) -> list[Event]:
+    """Replace every earlier disk of the node by the disk that `answered` at the node's address.
+
+    Raises UnknownNode, PreconditionFailed (no replica is lost, or a lost replica was its partition's only replica),
+    NotEnoughReplicas.
+    """
+    known = _node(image, node, "node_id")
+    _refuse_busy(image, node)
+    if answered.node != node:
+        raise PreconditionFailed(
+            f"{known.peer_host}:{known.peer_port} is answered by node {answered.node}, not by node {node}",
+            field="node_id",
+        )
+    if answered in image.removed:
+        raise PreconditionFailed(f"the disk of node {node} was removed from the cluster", field="node_id")
+    lost = _held(image, lambda replica: replica.node == node and replica != answered)
+    if known.id == answered and not lost:
+        raise PreconditionFailed(
+            f"node {node} runs with the disk that the cluster knows: nothing is to be repaired", field="node_id"
+        )
+    for topic, partition in lost:
+        if len(partition.replicas) == 1:
+            raise PreconditionFailed(
+                f"partition {partition.partition} of {topic.name} had its only replica on the disk that is lost: "
+                "restore the old directory, delete the topic, or have it begin anew: 'raftmq cluster recover'",
+                field="node_id",
+            )
+        living = {partition.group: [live_node for live_node in in_sync.get(partition.group, ()) if live_node != node]}
+        _healthy(topic, partition, node, living, "node_id")
+    return [_started(image, OperationKind.REPAIR_NODE, node, wall_ms, answered, moves=len(lost))]
+
+
+def move_replica(
+    image: MetadataImage, topic_name: str, number: int, source: NodeId, target: NodeId, in_sync: InSync, wall_ms: int
+) -> list[Event]:
+    """Move a replica of a partition from node `source` to node `target`. Raises InvalidArgument, UnknownTopic,
+    UnknownPartition, UnknownNode, AlreadyExists (`target` holds a replica of the partition), PreconditionFailed,
+    NotEnoughReplicas."""
+    topic, partition = _partition(image, topic_name, number)
+    held = next((replica for replica in partition.replicas if replica.node == source), None)
+    _node(image, source, "from_node_id")
+    if held is None:
+        raise PreconditionFailed(
+            f"node {source} holds no replica of partition {number} of {topic_name}: nodes {_nodes(partition)} do",
+            field="from_node_id",
+        )
+    to = _node(image, target, "to_node_id")
+    if any(replica.node == target for replica in partition.replicas_after):
+        raise AlreadyExists(f"node {target} holds a replica of partition {number} of {topic_name}", field="to_node_id")
+    if to.fenced:
+        raise PreconditionFailed(f"node {target} is not heard: it must be live to take a replica", field="to_node_id")
+    if to.leaving:
+        raise PreconditionFailed(f"node {target} is drained: it gets no replicas", field="to_node_id")
+    if partition.move is not None:
+        raise PreconditionFailed(
+            f"operation {partition.move.operation} is moving a replica of partition {number} of {topic_name}: "
+            "one change at a time",
+            field="partition",
+        )
+    _healthy(topic, partition, source, in_sync, "partition")
+    started = _started(
+        image, OperationKind.MOVE_REPLICA, source, wall_ms, None, group=partition.group, to_node=target, moves=1
+    )
+    return [started, MoveBegun(started.operation, partition.group, held, to.id)]
+
+
+def balance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
+    """Balance the cluster, by so many moves as far as is known now. Raises PreconditionFailed if that is under way."""
+    for running in image.running():
+        if running.kind is OperationKind.BALANCE:
+            raise PreconditionFailed(f"operation {running.id} balances the cluster already")
+    return [_started(image, OperationKind.BALANCE, _NO_NODE, wall_ms, None, moves=moves)]
+
+
+def cancel(image: MetadataImage, operation: int) -> list[Event]:
+    """Raises UnknownOperation, or PreconditionFailed (the operation has ended, or cannot be cancelled)."""
+    known = image.operations.get(operation)
+    if known is None:
+        raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
+    if known.is_over:
+        is_drained = known.kind is OperationKind.DRAIN_NODE and known.state is OperationState.DONE
+        back = f". {_way_back(known.node)}" if is_drained else ""
+        raise PreconditionFailed(f"operation {operation} is over: {known.state.name}{back}", field="operation_id")
+    if known.kind is OperationKind.REMOVE_NODE:
+        raise PreconditionFailed(
+            f"node {known.node} is removed already; what is left of operation {operation} is to forget it",
+            field="operation_id",
+        )
+    return [] if known.state is OperationState.CANCELLING else [OperationCancelled(operation)]
+
+
+# -- progress and end ----------------------------------------------------------------------------------------------
+
+
+def next_moves(image: MetadataImage, operation: OperationRecord) -> list[Event]:
+    """Begin moves until ``MOVES_AT_ONCE`` moves of the operation are under way."""
+    room = MOVES_AT_ONCE - len(image.moves_of(operation.id))
+    return list(islice(moves_to_begin(image, operation), max(0, room)))
+
+
+def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator[MoveBegun]:
+    """The moves that an operation on a node has yet to begin. Each choice of a target counts the moves before it. A
+    partition that no live node can take is skipped, so it does not delay the others."""
+    is_repair, takers = operation.kind is OperationKind.REPAIR_NODE, _takers(image, operation.node)
+    nodes = [Candidate(node.id, node.rack, node.id.node not in takers) for node in image.nodes.values()]
+    held: dict[NodeId, Load] = {}
+    for _, partition in left(image, operation):
+        if partition.move is not None or not (is_repair or _can_move(partition, takers)):
+            continue
+        if is_repair:
+            known = image.nodes.get(operation.node)
+            target = None if known is None else known.id
+        else:
+            held = held or dict(image.loads)
+            kept = [replica.node for replica in partition.replicas if replica.node != operation.node]
+            target = substitute(nodes, kept, held)
+            if target is not None:
+                held[target.node] = Load(held.get(target.node, Load()).replicas + 1)
+        if target is not None:
+            source = next(replica for replica in partition.replicas if _is_to_go(image, operation, replica))
+            yield MoveBegun(operation.id, partition.group, source, target)
+
+
+def left(image: MetadataImage, operation: OperationRecord) -> list[tuple[TopicRecord, PartitionRecord]]:
+    """Partitions with a replica that the operation still has to move, sorted by group. They include partitions of which
+    another operation is moving a replica to the node that this operation empties: that replica is moved on after it has
+    arrived."""
+    if operation.kind is OperationKind.MOVE_REPLICA:
+        found = image.partition(operation.group)
+        moving = found is not None and found[1].move is not None and found[1].move.operation == operation.id
+        return [found] if found is not None and moving else []
+    if operation.kind not in (OperationKind.DRAIN_NODE, OperationKind.REPAIR_NODE):
+        return []
+    return _held(image, lambda replica: _is_to_go(image, operation, replica), is_coming_too=True)
+
+
+def moved(image: MetadataImage, group: GroupId) -> list[Event]:
+    """End the group's move: the group's Raft configuration now has the new replica."""
+    found = image.partition(group)
+    return [] if found is None or found[1].move is None else [AssignmentChanged(group, found[1].replicas_after)]
+
+
+def abandoned(image: MetadataImage, group: GroupId) -> list[Event]:
+    """Abandon the group's move: the group's Raft configuration is the same as before the move."""
+    found = image.partition(group)
+    return [] if found is None or found[1].move is None else [MoveAbandoned(group)]
+
+
+def cancelled_at(image: MetadataImage, operation: OperationRecord) -> str:
+    """Describe for the user how many replicas a cancelled operation had moved, and which command continues or reverts
+    it. Empty for operations that need no explanation."""
+    node, moves, there = operation.node, operation.moves, len(left(image, operation))
+    gone = max(0, moves - there)
+    if operation.kind is OperationKind.REPAIR_NODE:
+        return (
+            f"{gone} of {moves} replicas are on the new disk; 'raftmq cluster repair-node {node}' goes on with the rest"
+        )
+    if operation.kind is OperationKind.BALANCE:
+        return "replicas that have moved stay where they are; 'raftmq cluster balance' goes on with the rest"
+    if operation.kind is not OperationKind.DRAIN_NODE:
+        return ""
+    again = f"node {node} is in use again, and gets new topics"
+    if not gone:
+        return f"nothing has moved: {again}"
+    return (
+        f"{gone} of {moves} replicas have moved to other nodes and stay there, {there} stay on node {node}: {again}. "
+        "'raftmq cluster balance' gives it its share again"
+    )
+
+
+def done_at(image: MetadataImage, operation: OperationRecord) -> str:
+    """Describe for the user what an operation that is done has left to other commands: which one reverts a drain, and
+    which one brings replicas to a node that has none. Empty for operations that need no explanation."""
+    node = operation.node
+    if operation.kind is OperationKind.DRAIN_NODE:
+        return _way_back(node)
+    is_empty = image.groups and not _held(image, lambda replica: replica.node == node, is_coming_too=True)
+    if operation.kind is OperationKind.ADD_NODE and is_empty:
+        return f"node {node} gets new topics, and holds nothing yet: 'raftmq cluster balance' gives it its share"
+    return ""
+
+
+def _way_back(node: NodeId) -> str:
+    return f"'raftmq cluster add-node {node}' takes the node back into use, and then 'raftmq cluster balance' fills it"
+
+
+def ended(
+    image: MetadataImage, operation: int, wall_ms: int, *, is_cancelled: bool = False, reason: str = ""
+) -> list[Event]:
+    known = image.operations.get(operation)
+    if known is None or known.is_over:
+        return []
+    return [OperationEnded(operation, is_cancelled, reason, wall_ms)]
+
+
+# -- helpers -------------------------------------------------------------------------------------------------------
+
+
+def _started(
+    image: MetadataImage,
+    kind: OperationKind,
+    node: NodeId,
+    wall_ms: int,
+    replica: ReplicaId | None,
+    *,
+    group: GroupId = _NO_GROUP,
+    to_node: NodeId = _NO_NODE,
+    peer: tuple[str, int] = ("", 0),
+    moves: int = 0,
+) -> OperationStarted:
+    return OperationStarted(
+        image.next_operation_id, kind, node, replica, group, to_node, peer[0], peer[1], moves, wall_ms
+    )
+
+
+def check_address(peer_host: str, peer_port: int) -> None:
+    """Raises InvalidArgument if no node can have this address."""
+    check_host(peer_host, "peer_host")
+    if not 1 <= peer_port <= _PORT_MAX:
+        raise InvalidArgument(f"is {peer_port}, allowed are 1 to {_PORT_MAX}", field="peer_port")
+
+
+def _node(image: MetadataImage, node: NodeId, field: str) -> NodeRecord:
+    known = image.nodes.get(node)
+    if known is None:
+        nodes = ", ".join(map(str, sorted(image.nodes)))
+        raise UnknownNode(f"there is no node {node}: the cluster has {nodes}", field=field)
+    return known
+
+
+def _partition(image: MetadataImage, name: str, number: int) -> tuple[TopicRecord, PartitionRecord]:
+    if not name:
+        raise InvalidArgument("names no topic", field="topic")
+    topic = image.topics.get(name)
+    if topic is None:
+        raise UnknownTopic(f"there is no topic {name[:NAME_SHOWN]!r}", field="topic")
+    if number >= len(topic.partitions):
+        raise UnknownPartition(
+            f"topic {name} has partitions 0 to {len(topic.partitions) - 1}, not {number}", field="partition"
+        )
+    return topic, topic.partitions[number]
+
+
+def _held(
+    image: MetadataImage, which: Callable[[ReplicaId], bool], *, is_coming_too: bool = False
+) -> list[tuple[TopicRecord, PartitionRecord]]:
+    """Partitions with a replica for which `which` is true, sorted by group. `is_coming_too`: consider also replicas
+    that a move under way is adding."""
+    return [
+        (topic, partition)
+        for topic, partition in sorted(image.partitions(), key=lambda pair: pair[1].group)
+        if any(which(item) for item in partition.replicas + (partition.replicas_after if is_coming_too else ()))
+    ]
+
+
+def _is_to_go(image: MetadataImage, operation: OperationRecord, replica: ReplicaId) -> bool:
+    if replica.node != operation.node:
+        return False
+    known = image.nodes.get(operation.node)
+    return operation.kind is OperationKind.DRAIN_NODE or known is None or replica != known.id
+
+
+def _takers(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
+    """Nodes that may receive the replicas of the node `leaving`."""
+    return frozenset(number for number, known in image.nodes.items() if not (known.fenced or known.leaving)) - {leaving}
+
+
+def _can_move(partition: PartitionRecord, takers: frozenset[NodeId]) -> bool:
+    """Whether ``substitute`` would find a node. Cheaper: a node may hold thousands of replicas that none can take."""
+    return not takers <= {replica.node for replica in partition.replicas}
+
+
+def _refuse_busy(image: MetadataImage, node: NodeId) -> None:
+    for running in image.running():
+        if running.node == node and running.kind is not OperationKind.MOVE_REPLICA:
+            raise PreconditionFailed(
+                f"operation {running.id} ({running.kind.name}) is under way for node {node}", field="node_id"
+            )
+
+
+def _refuse_last(image: MetadataImage, node: NodeId) -> None:
+    staying = [known for known in image.nodes.values() if not known.leaving and known.id.node != node]
+    least = min(VOTERS_LEAST, len(image.nodes))
+    if len(staying) < least:
+        raise PreconditionFailed(
+            f"{len(staying)} nodes would stay, and the controller needs {least}: add a node first", field="node_id"
+        )
+
+
+def _healthy(topic: TopicRecord, partition: PartitionRecord, source: NodeId, in_sync: InSync, field: str) -> None:
+    """Check that a replica can be moved away from `source`: a change of the Raft configuration needs a quorum of the
+    old configuration and a quorum of the new one. Raises NotEnoughReplicas."""
+    replicas = len(partition.replicas)
+    now = set(in_sync.get(partition.group, ()))
+    if now and len(taken(partition.replicas)) < replicas:
+        return  # recovered without a majority, and has a leader: its missing replicas must not prevent their repair
+    where = f"partition {partition.partition} of {topic.name}"
+    if len(now) < majority(replicas):
+        raise NotEnoughReplicas(
+            f"{where} has {len(now)} of {replicas} replicas in sync: to change them takes {majority(replicas)}",
+            field=field,
+        )
+    after = len(now - {source}) + 1
+    needed = max(majority(replicas), topic.settings.min_in_sync_replicas)
+    if after < needed:
+        raise NotEnoughReplicas(
+            f"{where} would be left with {after} replicas in sync, and needs {needed}: wait for the others to catch up",
+            field=field,
+        )
+
+
+def _nodes(partition: PartitionRecord) -> str:
+    return ", ".join(str(replica.node) for replica in partition.replicas)
+
+
+def is_given_up(image: MetadataImage, replica: ReplicaId) -> bool:
+    """Whether the disk was given up while its node stayed in the cluster, to get a new disk. (False for a disk whose
+    node was removed: that node may keep listening until it has learned of its removal.)"""
+    return replica in image.removed and replica.node in image.nodes
+
+
+def give_up(
+    image: MetadataImage, disks: Collection[ReplicaId], left: Mapping[GroupId, Collection[ReplicaId]], wall_ms: int
+) -> list[Event]:
+    """Take `disks` out of the cluster. `left`: groups that lost their majority, and the replicas that each of them
+    continues with. Returns no events if the metadata has all these changes already."""
+    decided: list[Event] = []
+
+    def add(events: Iterable[Event]) -> None:
+        nonlocal image
+        for event in events:
+            image = image.replay(event)
+            decided.append(event)
+
+    add([OperationCancelled(running.id) for running in image.running() if _is_moot(running, disks, left)])
+    for disk in sorted(disks):
+        known = image.nodes.get(disk.node)
+        if known is not None and known.id == disk:
+            add(_vacated(image, known, wall_ms))
+    for group, members in sorted(left.items()):
+        found = image.partition(group)
+        add([] if found is None else _reassigned(found[1], frozenset(members)))
+    return decided
+
+
+def _is_moot(operation: OperationRecord, disks: Collection[ReplicaId], left: Collection[GroupId]) -> bool:
+    """Whether the operation could never end without the given-up disks."""
+    if operation.state is not OperationState.RUNNING or operation.kind is OperationKind.REMOVE_NODE:
+        return False
+    nodes = {disk.node for disk in disks}
+    is_moved = operation.kind is OperationKind.MOVE_REPLICA and operation.group in left
+    return is_moved or operation.node in nodes or operation.to_node in nodes
+
+
+def _reassigned(partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
+    """Assign the partition to the replicas that are left, and to vacant nodes. This ends a move that was under way. The
+    move counts as done if the replica that it added is left and the replica that it was to remove is not."""
+    has_moved = len(left.intersection(partition.replicas_after)) > len(left.intersection(partition.replicas))
+    before = partition.replicas_after if has_moved else partition.replicas
+    if not left.intersection(before):  # none of its replicas is left: the partition begins anew on other disks
+        nodes = {replica.node for replica in left}
+        before = (*sorted(left), *(replica for replica in before if replica.node not in nodes))[: len(before)]
+    after = tuple(replica if replica in left else ReplicaId(replica.node, VACANT) for replica in before)
+    return [] if (after, None) == (partition.replicas, partition.move) else [AssignmentChanged(partition.group, after)]
+
+
+def _vacated(image: MetadataImage, known: NodeRecord, wall_ms: int) -> list[Event]:
+    node, peer = known.id.node, (known.peer_host, known.peer_port)
+    removed = _started(image, OperationKind.REMOVE_NODE, node, wall_ms, known.id, peer=peer)
+    why = f"the disk was given up: 'raftmq cluster repair-node {node}' takes another"
+    vacant = NodeRegistered(
+        ReplicaId(node, VACANT), BootCount(0), known.host, known.client_port, *peer, known.http_port, known.rack,
+        known.max_cluster_version,
+    )  # fmt: skip
+    return [removed, OperationEnded(removed.operation, False, why, wall_ms), vacant, NodeFenced(node)]

@@ -1,0 +1,84 @@
+"""What an operation would do, for those who decide whether to begin it: which replicas move, how much that is, how long
+it takes, and what the nodes have before and afterwards. Pure functions."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import GroupId, NodeId, ReplicaId
+from raftmq.core.metadata.balance import PlannedMove
+from raftmq.core.metadata.events import MoveBegun
+from raftmq.core.metadata.image import MetadataImage, OperationRecord
+from raftmq.core.metadata.operations import MOVES_AT_ONCE, moves_to_begin
+from raftmq.core.metadata.placement import Assignment
+
+MOVE_MS = 600
+"""How long a replica without data takes to move."""
+
+
+@frozen
+class Share:
+    """What a node has of all partitions."""
+
+    replicas: int
+    leaders: int
+    """Partitions whose preferred leader is this node."""
+    size: int
+    """In bytes."""
+
+
+@frozen
+class Outlook:
+    moves: tuple[PlannedMove | MoveBegun, ...]
+    size: Mapping[GroupId, int]
+    """The bytes of a replica of each partition that moves."""
+    duration_ms: int
+    """An estimate, from the size and the limit for snapshots."""
+    before: Mapping[NodeId, Share]
+    after: Mapping[NodeId, Share]
+
+
+def moves_of(image: MetadataImage, operation: OperationRecord) -> list[MoveBegun]:
+    """All moves of an operation that has just begun. The moves of a balance are planned by ``plan_balance``."""
+    under_way = [partition.move for partition in image.moves_of(operation.id) if partition.move is not None]
+    return under_way + list(moves_to_begin(image, operation))
+
+
+def outlook(
+    image: MetadataImage,
+    moves: Sequence[PlannedMove | MoveBegun],
+    size: Mapping[GroupId, int],
+    bytes_per_s: int,
+    preferences: Mapping[GroupId, Assignment] | None = None,
+    at_once: int = MOVES_AT_ONCE,
+) -> Outlook:
+    """`bytes_per_s`: how fast one replica is copied; `at_once`: how many are copied at the same time. `preferences`: as
+    in ``BalancePlan``."""
+    before = {partition.group: partition.replicas for _, partition in image.partitions()}
+    after = dict(before)
+    for move in moves:
+        after[move.group] = tuple(move.target if replica == move.source else replica for replica in after[move.group])
+    sizes = [size.get(move.group, 0) for move in moves]
+    copying_s = max(sum(sizes) / at_once, max(sizes, default=0)) / bytes_per_s
+    nodes = sorted({*image.nodes, *(move.source.node for move in moves)})
+    return Outlook(
+        tuple(moves),
+        {move.group: size.get(move.group, 0) for move in moves},
+        int(1000 * copying_s) + len(moves) * MOVE_MS // MOVES_AT_ONCE,
+        _shares(nodes, before.items(), size),
+        _shares(nodes, (after | dict(preferences or {})).items(), size),
+    )
+
+
+def _shares(
+    nodes: Iterable[NodeId], assigned: Iterable[tuple[GroupId, Sequence[ReplicaId]]], size: Mapping[GroupId, int]
+) -> dict[NodeId, Share]:
+    replicas, leaders, held = Counter[NodeId](), Counter[NodeId](), Counter[NodeId]()
+    for group, disks in assigned:
+        leaders[disks[0].node] += 1
+        for disk in disks:
+            replicas[disk.node] += 1
+            held[disk.node] += size.get(group, 0)
+    return {node: Share(replicas[node], leaders[node], held[node]) for node in nodes}

@@ -1,0 +1,328 @@
+"""Which nodes get replicas, which replicas should lead, and which nodes vote on the metadata. Pure functions.
+
+**Replicas** of a new partition are chosen by these rules, the most important first: they are on distinct nodes; they
+are in as many racks as possible; racks and nodes hold equally many replicas, counting those that they hold already; and
+preferred leaders are spread evenly over the nodes. A node that is down gets a replica only if there are too few others.
+
+**Leadership** moves back to the preferred replica only if that replica is in sync, and its node is not fenced and has
+had an unbroken session for `SESSION_MIN_MS`.
+
+**Voters** of the controller's group are up to five nodes; when their number grows, it grows to an odd number. All other
+nodes are learners. A node becomes a voter only after it has caught up with the metadata log. A voter that leaves, or
+whose disk was replaced, loses its vote only when another node takes over.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
+from math import lcm
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId
+from raftmq.core.metadata.image import Load, MetadataImage, is_vacant, taken
+from raftmq.core.raft.membership import majority
+from raftmq.core.raft.types import Membership
+from raftmq.errors import NotEnoughReplicas
+
+
+@frozen
+class Candidate:
+    """A node that may get replicas."""
+
+    id: ReplicaId
+    rack: str = ""
+    """Empty: unknown; the node then counts as a separate rack."""
+    fenced: bool = False
+    """A fenced node gets no replicas."""
+
+
+Assignment = tuple[ReplicaId, ...]
+"""Replicas of a partition in order of preference."""
+
+
+def eligible(
+    nodes: Sequence[Candidate], replication_factor: int, unreachable: Collection[NodeId] = ()
+) -> list[Candidate]:
+    """Return the nodes that ``place`` should choose from: those that are up, and as many others as are still missing.
+
+    A partition works with a majority of its replicas, so a node that is down does not stop the creation of a topic.
+    The node creates its replicas when it returns, and catches up like any follower that was down.
+
+    `unreachable` lists the nodes that seem to be down but are not fenced yet. They are avoided, but count as up for the
+    majority, because the suspicion may be wrong. Raises NotEnoughReplicas if no majority of the replicas would be up.
+    """
+    fenced = sorted(node.id.node for node in nodes if node.fenced)
+    live, needed = len(nodes) - len(fenced), majority(replication_factor)
+    if live < needed:
+        raise NotEnoughReplicas(
+            f"a partition with {replication_factor} replicas needs {needed} nodes that are up, not {live}"
+            + (f" (nodes {fenced} are down)" if fenced else "")
+        )
+    ranked = sorted(nodes, key=lambda node: (node.fenced, node.id.node in unreachable, node.id))
+    reachable = sum(not node.fenced and node.id.node not in unreachable for node in nodes)
+    return [replace(node, fenced=False) for node in ranked[: max(reachable, replication_factor)]]
+
+
+def place(
+    nodes: Sequence[Candidate], partitions: int, replication_factor: int, already: Mapping[NodeId, Load]
+) -> list[Assignment]:
+    """Choose nodes for the replicas of `partitions` new partitions. Nodes that are not in `already` hold no replicas.
+
+    Raises NotEnoughReplicas if fewer than `replication_factor` nodes are live (not fenced).
+    """
+    assert partitions >= 1
+    assert replication_factor >= 1
+    live = [node for node in nodes if not node.fenced]
+    assert len({node.id.node for node in live}) == len(live), "a node has one disk at a time"
+    if len(live) < replication_factor:
+        fenced = sorted(node.id.node for node in nodes if node.fenced)
+        raise NotEnoughReplicas(
+            f"{replication_factor} replicas need as many live nodes, there are {len(live)}"
+            + (f" (nodes {fenced} are fenced)" if fenced else "")
+        )
+    spread = _Spread(live, already)
+    chosen = [spread.choose(replication_factor) for _ in range(partitions)]
+    return _prefer_leaders(chosen, already)
+
+
+def led_by(node: int, nodes: Sequence[Candidate], placed: Sequence[Assignment]) -> list[Assignment]:
+    """Return `placed` with `node` as the preferred leader of each partition, unless it is no live one of `nodes`. Where
+    it has no replica, it takes the place of one in its own rack, or else of the last: so no rack is given up."""
+    wanted = next((one for one in nodes if one.id.node == node and not one.fenced), None)
+    if wanted is None:
+        return list(placed)
+    neighbours = {one.id for one in nodes if one.rack and one.rack == wanted.rack}
+
+    def led(replicas: Assignment) -> Assignment:
+        leaving = max(reversed(replicas), key=lambda replica: (replica == wanted.id, replica in neighbours))
+        return (wanted.id, *(replica for replica in replicas if replica != leaving))
+
+    return [led(replicas) for replicas in placed]
+
+
+def substitute(
+    nodes: Sequence[Candidate], kept: Collection[NodeId], already: Mapping[NodeId, Load]
+) -> ReplicaId | None:
+    """Choose a node for a replica that replaces another, in a partition that keeps its replicas on the nodes `kept`: in
+    the rack with the fewest kept replicas, and there the node with the fewest replicas of all partitions. Returns None
+    if every live node holds a replica of the partition."""
+    racks = {node.id.node: (node.rack, 0 if node.rack else node.id.node) for node in nodes}
+    taken = [racks[node] for node in kept if node in racks]
+    fit = [node.id for node in nodes if not node.fenced and node.id.node not in kept]
+    return min(
+        fit,
+        key=lambda replica: (taken.count(racks[replica.node]), already.get(replica.node, Load()).replicas, replica),
+        default=None,
+    )
+
+
+class _Spread:
+    """Chooses the nodes of a partition one after the other. It takes the racks that hold the fewest replicas of the
+    partition, of these the least loaded rack, and in that rack the least loaded node.
+
+    Racks must be balanced before nodes: choosing the least loaded *nodes* first can leave all empty nodes in one rack,
+    and a partition should not have several replicas in one rack. Ties are broken by name and id, so the order of
+    `nodes` has no effect.
+    """
+
+    def __init__(self, nodes: Sequence[Candidate], already: Mapping[NodeId, Load]) -> None:
+        self._racks: dict[tuple[str, int], list[ReplicaId]] = {}
+        for node in nodes:
+            rack = (node.rack, 0 if node.rack else node.id.node)
+            self._racks.setdefault(rack, []).append(node.id)
+        self._load = {node.id: already.get(node.id.node, Load()).replicas for node in nodes}
+        # Racks are compared by their replicas per node. The weights scale this quotient to an integer.
+        scale = lcm(*(len(members) for members in self._racks.values()))
+        self._weight = {rack: scale // len(members) for rack, members in self._racks.items()}
+        self._rack_load = {rack: sum(self._load[member] for member in members) for rack, members in self._racks.items()}
+
+    def choose(self, replication_factor: int) -> Assignment:
+        chosen: list[ReplicaId] = []
+        taken = dict.fromkeys(self._racks, 0)
+        for _ in range(replication_factor):
+            rack = min(
+                (rack for rack, members in self._racks.items() if taken[rack] < len(members)),
+                key=lambda rack: (taken[rack], self._rack_load[rack] * self._weight[rack], rack),
+            )
+            node = min(
+                (member for member in self._racks[rack] if member not in chosen),
+                key=lambda member: (self._load[member], member),
+            )
+            chosen.append(node)
+            taken[rack] += 1
+            self._rack_load[rack] += 1
+            self._load[node] += 1
+        return tuple(chosen)
+
+
+def _prefer_leaders(chosen: Sequence[Assignment], already: Mapping[NodeId, Load]) -> list[Assignment]:
+    """Put the preferred leader of each partition first, and spread leaders over the nodes as evenly as the replicas
+    allow."""
+    leaders = {replica: already.get(replica.node, Load()).leaders for replicas in chosen for replica in replicas}
+    first: list[ReplicaId] = []
+    for replicas in chosen:
+        leader = min(replicas, key=lambda replica: (leaders[replica], replica))
+        leaders[leader] += 1
+        first.append(leader)
+    while _move_leader(chosen, first, leaders):
+        pass
+    return [
+        (leader, *(replica for replica in replicas if replica != leader))
+        for replicas, leader in zip(chosen, first, strict=True)
+    ]
+
+
+def _move_leader(chosen: Sequence[Assignment], first: list[ReplicaId], leaders: dict[ReplicaId, int]) -> bool:
+    """Move one leadership from a node to another node that leads at least two partitions fewer, through a chain of
+    partitions. Returns False if there is no such pair of nodes.
+
+    Leadership cannot always move directly, as there may be no partition with replicas on both nodes. So this function
+    searches for an augmenting path. Each path found lowers the sum of the squares of the leader counts, so repeated
+    calls come to an end.
+    """
+    led: dict[ReplicaId, list[int]] = {}
+    for position, leader in enumerate(first):
+        led.setdefault(leader, []).append(position)
+    for source in sorted(led, key=lambda replica: (-leaders[replica], replica)):
+        came_by: dict[ReplicaId, int] = {}
+        waiting = deque([source])
+        while waiting:
+            node = waiting.popleft()
+            if leaders[node] <= leaders[source] - 2:
+                _hand_over(source, node, came_by, first)
+                leaders[source] -= 1
+                leaders[node] += 1
+                return True
+            for position in led.get(node, ()):
+                for replica in chosen[position]:
+                    if replica != source and replica not in came_by:
+                        came_by[replica] = position
+                        waiting.append(replica)
+    return False
+
+
+def _hand_over(source: ReplicaId, target: ReplicaId, came_by: Mapping[ReplicaId, int], first: list[ReplicaId]) -> None:
+    """Make every node on the chain from `source` to `target` the leader of the partition through which the search
+    reached the node."""
+    node = target
+    while node != source:
+        position = came_by[node]
+        node, first[position] = first[position], node
+
+
+SESSION_MIN_MS = 30_000
+"""Leadership is moved to a node only after its session has lasted this long."""
+
+
+@frozen
+class Transfer:
+    """The leader of `group`, on node `source`, is to hand over leadership to node `target`."""
+
+    group: GroupId
+    source: NodeId
+    target: NodeId
+
+
+def plan_transfers(
+    image: MetadataImage,
+    leaders: Mapping[GroupId, NodeId],
+    in_sync: Mapping[GroupId, Collection[NodeId]],
+    session_ms: Mapping[NodeId, int],
+    *,
+    limit: int,
+    resting: Collection[GroupId] = (),
+) -> list[Transfer]:
+    """Return at most `limit` transfers to preferred leaders, sorted by group.
+
+    `leaders`: the known leaders. `in_sync`: the nodes whose replicas are in sync. A group that is missing from either
+    gets no transfer. `session_ms`: the age of each node's session. `resting`: groups that get no transfer now, because
+    a transfer is under way or has just failed.
+    """
+    transfers: list[Transfer] = []
+    for group in sorted(image.groups):
+        if len(transfers) >= limit:
+            break
+        found = image.partition(group)
+        leader = leaders.get(group)
+        if found is None or leader is None or group in resting:
+            continue
+        preferred = found[1].replicas[0]
+        node = image.nodes.get(preferred.node)
+        if leader == preferred.node or node is None or node.id != preferred:
+            continue
+        if node.fenced or node.leaving or session_ms.get(preferred.node, 0) < SESSION_MIN_MS:
+            continue
+        if preferred.node in in_sync.get(group, ()):
+            transfers.append(Transfer(group, leader, preferred.node))
+    return transfers
+
+
+VOTERS_MAX = 5
+VOTERS_LEAST = 3
+"""The least number of voters. With fewer, the group would tolerate no failure. So a leaving node stays a voter until
+another node can take over its vote."""
+
+
+@frozen
+class Plan:
+    """``target``: the next Raft configuration; None: no change now. ``waits``: what a change is waiting for; empty: no
+    change is waiting."""
+
+    target: Membership | None = None
+    waits: str = ""
+
+
+def plan_voters(
+    image: MetadataImage,
+    membership: Membership,
+    caught_up: Collection[ReplicaId],
+    match_index: Mapping[ReplicaId, LogIndex],
+    silent: Collection[ReplicaId] = (),
+) -> Plan:
+    """Plan the next change of the controller group's configuration. `membership`: the present configuration, which is
+    committed. `match_index`: the last log index that each member has durably. `silent`: members that do not respond."""
+    registered = frozenset(taken(node.id for node in image.nodes.values()))
+    if missing := registered - membership.all:
+        return Plan(Membership(membership.voters, learners=membership.learners | missing))
+    wanted, waits = _voters(image, membership.voters)
+    if wanted != membership.voters and not waits:
+        late = sorted(wanted - membership.voters - frozenset(caught_up))
+        if not late:
+            return Plan(Membership(wanted, learners=membership.learners - wanted))
+        waits = f"node {late[0].node} catches up with the metadata"
+    # A removed node stays a learner until it has received the log entry that removed it.
+    gone = {
+        learner
+        for learner in membership.learners - registered
+        if learner not in image.removed or learner in silent or match_index.get(learner, LogIndex(0)) >= image.version
+    }
+    if gone:
+        return Plan(Membership(membership.voters, learners=membership.learners - gone), waits)
+    return Plan(None, waits)
+
+
+def _voters(image: MetadataImage, voters: frozenset[ReplicaId]) -> tuple[frozenset[ReplicaId], str]:
+    staying = [node for node in image.nodes.values() if not node.leaving and not is_vacant(node.id)]
+    kept = frozenset(voter for voter in voters if _stays(image, voter))
+    room = min(VOTERS_MAX, len({node.id for node in staying} | kept))
+    size = max(room - 1 + room % 2, len(kept), min(room, len(voters)))
+    lost = {voter.node for voter in voters - kept}
+    racks = [image.nodes[voter.node].rack for voter in kept if voter.node in image.nodes]
+    fit = sorted(
+        (node for node in staying if node.id not in kept and not node.fenced),
+        key=lambda node: (node.id.node not in lost, racks.count(node.rack) if node.rack else 0, node.id),
+    )
+    wanted = kept | {node.id for node in fit[: size - len(kept)]}
+    if len(wanted) > len(voters) and len(wanted) % 2 == 0:
+        wanted = voters  # an even number tolerates no more failures than one voter less, and has one more that can fail
+    if len(wanted) < min(VOTERS_LEAST, len(voters)):
+        return voters, f"no live node can take over the controller's vote of node {min(lost)}"
+    return wanted, ""
+
+
+def _stays(image: MetadataImage, voter: ReplicaId) -> bool:
+    """Whether the voter keeps its vote. An initial voter that has not registered yet keeps it."""
+    known = image.nodes.get(voter.node)
+    return voter not in image.removed and (known is None or (known.id == voter and not known.leaving))

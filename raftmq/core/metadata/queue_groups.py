@@ -1,0 +1,247 @@
+"""Queue groups: groups of workers that share the records of a topic as a queue. Events, records and decisions.
+
+The metadata holds a group's settings, once for all partitions. The log of each partition holds the delivery state of
+the partition's own records. When the settings change, the leader of each partition writes their new version to the
+partition's log (``replica.queueing``).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from raftmq.common.auth.rules import is_own
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import GroupId
+from raftmq.core.metadata.checks import check_name, fits, present
+from raftmq.core.metadata.exchanges import check_routing_key
+from raftmq.core.metadata.maps import with_changes, without
+from raftmq.errors import (
+    InvalidArgument,
+    PreconditionFailed,
+    RaftmqError,
+    UnexpectedVersion,
+    UnknownQueueGroup,
+    UnknownTopic,
+)
+from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
+
+if TYPE_CHECKING:
+    from raftmq.core.metadata.image import MetadataImage
+
+GROUPS_OF_TOPIC_MAX = 100
+"""Queue groups that a topic may have. Every partition of the topic keeps separate state for each group."""
+
+_FAIR_BY = re.compile(r"|key|header:.{1,200}", re.DOTALL)
+
+
+_NONE = GroupId(2**64)
+"""Higher than the number of any Raft group."""
+
+
+@frozen
+class QueueGroupSet:
+    """A group was created, or its settings were altered. Each replayed event raises the group's version by one."""
+
+    id: int
+    """Counts from 1. An id is never reused, not even for a new group with the name of a deleted group."""
+    topic_id: int
+    name: str
+    settings: QueueSettings
+
+
+@frozen
+class QueueGroupRecord(QueueGroupSet):
+    """A queue group in the metadata image."""
+
+    version: int = 1
+    """Grows by one whenever the settings are altered."""
+    added_from: GroupId = _NONE
+    """Partitions whose Raft group has this number or a higher one were added to the topic after the queue group was
+    created: it begins at their first record, whatever its setting `start` says."""
+
+
+@frozen
+class QueueGroupDeleted:
+    id: int
+
+
+QueueGroupEvent = QueueGroupSet | QueueGroupDeleted
+
+
+@frozen
+class SetQueueGroup:
+    """A request to create a group, or to alter its settings. With ``only_new``, an existing group is not altered."""
+
+    topic: str
+    name: str
+    settings: QueueSettings = QueueSettings()
+    expected_version: int = 0
+    """The request is refused unless the group has this version. 0: any version will do."""
+    only_new: bool = False
+
+
+def set_group(image: MetadataImage, request: SetQueueGroup) -> list[QueueGroupSet]:
+    """Create a group, or alter its settings. Returns no events if the group has them already. Raises InvalidArgument,
+    UnknownTopic, UnexpectedVersion, or PreconditionFailed (the topic has too many groups)."""
+    check_group_name(request.name)
+    topic_id = _topic_id(image, request.topic)
+    known = find(image, topic_id, request.name)
+    version = 0 if known is None else known.version
+    if known is not None and request.only_new:
+        return []
+    if request.expected_version not in (0, version):
+        raise UnexpectedVersion(
+            f"group {request.name} is of version {version}, not {request.expected_version}",
+            field="expected_version",
+            metadata={"version": str(version)},
+        )
+    check_settings(request.settings)
+    if known is not None:
+        _check_unalterable(known.settings, request.settings)
+    elif len(image.queue_groups_of(topic_id)) >= GROUPS_OF_TOPIC_MAX:
+        raise PreconditionFailed(f"the topic has {GROUPS_OF_TOPIC_MAX} groups already", field="group")
+    _check_dead_letters(image, request)
+    if known is not None and known.settings == request.settings:
+        return []
+    number = image.next_queue_group_id if known is None else known.id
+    return [QueueGroupSet(number, topic_id, request.name, request.settings)]
+
+
+def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, QueueSettings]]) -> list[QueueGroupSet]:
+    """Create the groups of a topic that has none yet. Raises as ``set_group``, with fields of CreateTopicRequest."""
+    if len(groups) > GROUPS_OF_TOPIC_MAX:
+        raise InvalidArgument(f"{len(groups)} of them, at most {GROUPS_OF_TOPIC_MAX}", field="queue_groups")
+    decided: dict[str, QueueGroupSet] = {}
+    for position, (name, settings) in enumerate(groups):
+        try:
+            if name in decided:
+                raise InvalidArgument(f"group {name} is named twice", field="group")
+            (event,) = set_group(image, SetQueueGroup(topic, name, settings))
+        except RaftmqError as error:
+            error.field = f"queue_groups[{position}].{'name' if error.field == 'group' else error.field}"
+            raise
+        decided[name] = replace(event, id=event.id + position)
+    return list(decided.values())
+
+
+def delete_group(image: MetadataImage, topic: str, name: str) -> list[QueueGroupDeleted]:
+    """Raises UnknownTopic or UnknownQueueGroup."""
+    known = find(image, _topic_id(image, topic), name)
+    if known is None:
+        raise UnknownQueueGroup(f"topic {topic} has no queue group {name[:249]!r}", field="group")
+    return [QueueGroupDeleted(known.id)]
+
+
+def _topic_id(image: MetadataImage, name: str) -> int:
+    topic = image.topics.get(name)
+    if topic is None:
+        raise UnknownTopic(f"there is no topic {name[:249]!r}", field="topic")
+    return topic.topic_id
+
+
+def find(image: MetadataImage, topic_id: int, name: str) -> QueueGroupRecord | None:
+    """Find a topic's group by its name."""
+    return next((group for group in image.queue_groups_of(topic_id) if group.name == name), None)
+
+
+def check_group_name(name: str) -> None:
+    """Raises InvalidArgument."""
+    check_name(name, "group", "a group")
+
+
+def check_settings(settings: QueueSettings) -> None:
+    """Raises InvalidArgument, which names the field of the request."""
+    QUEUE_GROUP_SETTINGS.check(settings, "settings.")
+    QUEUE_GROUP_SETTINGS["backoff_max_ms"].check(settings.backoff_max_ms, "settings.", low=settings.backoff_first_ms)
+    if not _FAIR_BY.fullmatch(settings.fair_by):
+        raise InvalidArgument('is neither "key" nor "header:NAME"', field="settings.fair_by")
+    if settings.dead_letter_exchange:
+        check_name(settings.dead_letter_exchange, "settings.dead_letter_exchange", "an exchange")
+        check_routing_key(settings.dead_letter_routing_key, "settings.dead_letter_routing_key")
+        if settings.dead_letter_topic:
+            raise InvalidArgument("dead letters go to a topic or an exchange", field="settings.dead_letter_exchange")
+    elif settings.dead_letter_routing_key:
+        raise InvalidArgument(
+            "is required where dead letters have a routing key", field="settings.dead_letter_exchange"
+        )
+
+
+def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
+    """Raises InvalidArgument, UnknownTopic."""
+    name, field = request.settings.dead_letter_topic, "settings.dead_letter_topic"
+    if not name:
+        if request.settings.dead_letter_remove and not request.settings.dead_letter_exchange:
+            raise InvalidArgument("is required to remove what is copied to it", field=field)
+    elif name == request.topic:
+        raise InvalidArgument("is the group's own topic: what failed would be handed out once more", field=field)
+    elif is_own(name):
+        raise InvalidArgument(f"{name[:50]} belongs to raftmq", field=field)
+    elif name not in image.topics:
+        raise UnknownTopic(f"there is no topic {name[:249]!r}", field=field)
+    elif _comes_back(image, request):
+        raise InvalidArgument(
+            "leads back here by the dead letters of its own groups: what fails everywhere would go round for ever",
+            field=field,
+        )
+
+
+def _comes_back(image: MetadataImage, request: SetQueueGroup) -> bool:
+    """Whether records that fail in the group could return to the group's own topic: as dead letters of this group, then
+    as dead letters of the groups of its dead-letter topic, and so on."""
+    seen: set[str] = set()
+    ahead = [request.settings.dead_letter_topic]
+    while ahead:
+        name = ahead.pop()
+        if name == request.topic:
+            return True
+        if name not in seen and name in image.topics:
+            seen.add(name)
+            groups = image.queue_groups_of(image.topics[name].topic_id)
+            ahead += [group.settings.dead_letter_topic for group in groups]
+    return False
+
+
+def _check_unalterable(present: QueueSettings, wanted: QueueSettings) -> None:
+    """Refuse changes of settings that are not alterable: the state in the partitions' logs depends on them."""
+    for option in QUEUE_GROUP_SETTINGS:
+        if not option.alterable and getattr(present, option.name) != getattr(wanted, option.name):
+            raise InvalidArgument(
+                f"{option.name} cannot be altered: make another group, or delete this one",
+                field=f"settings.{option.path}",
+            )
+
+
+def replay_queue_group(image: MetadataImage, event: QueueGroupEvent) -> MetadataImage:
+    """Return the image after `event`. Raises PoisonEntry if the event contradicts it."""
+    known, next_id = image.queue_groups.get(event.id), image.next_queue_group_id
+    if isinstance(event, QueueGroupDeleted):
+        index = _indexed(image, present(known, event), is_gone=True)
+        return replace(image, queue_groups=without(image.queue_groups, [event.id]), queue_groups_by_topic=index)
+    if known is None:
+        fits(event.id == next_id, event)
+        next_id += 1
+        group = QueueGroupRecord(event.id, event.topic_id, event.name, event.settings, added_from=image.next_group_id)
+    else:
+        fits((known.topic_id, known.name) == (event.topic_id, event.name), event)
+        group = replace(known, settings=event.settings, version=known.version + 1)
+    return replace(
+        image,
+        queue_groups=with_changes(image.queue_groups, {event.id: group}),
+        queue_groups_by_topic=_indexed(image, group),
+        next_queue_group_id=next_id,
+    )
+
+
+def _indexed(
+    image: MetadataImage, group: QueueGroupRecord, *, is_gone: bool = False
+) -> Mapping[int, tuple[QueueGroupRecord, ...]]:
+    """The groups of each topic, with `group` as it is now."""
+    groups = {known.id: known for known in image.queue_groups_of(group.topic_id)} | {group.id: group}
+    if is_gone:
+        del groups[group.id]
+    if not groups:
+        return without(image.queue_groups_by_topic, [group.topic_id])
+    return with_changes(image.queue_groups_by_topic, {group.topic_id: tuple(groups.values())})

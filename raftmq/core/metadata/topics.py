@@ -1,0 +1,294 @@
+"""Topics: decisions of the controller's leader on creating, altering and deleting them.
+
+A *decision* is a function that takes the image and a request, and returns events. For a bad request, it raises an error
+that names the wrong field. No events mean that nothing needs to change.
+
+A decision itself changes nothing. The caller proposes the events as one log entry; when it is committed, every node
+replays it and so changes its image. A decision must see the effects of all earlier decisions. So the caller makes one
+decision after the other, and only after it has applied its whole log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import field, replace
+from typing import Any
+
+from raftmq.common.auth.rules import is_own
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import GroupId, NodeId, PartitionId, ReplicaId
+from raftmq.common.schema import Value
+from raftmq.core.metadata.checks import check_name, check_range
+from raftmq.core.metadata.events import (
+    Event,
+    PartitionAssigned,
+    PartitionsAdded,
+    TopicAltered,
+    TopicCreated,
+    TopicDeleted,
+)
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.placement import Candidate, eligible, led_by, place
+from raftmq.core.metadata.queue_groups import first_groups
+from raftmq.core.raft.membership import majority
+from raftmq.core.records.state import TopicKind
+from raftmq.errors import AlreadyExists, InvalidArgument, PreconditionFailed, UnexpectedVersion, UnknownTopic
+from raftmq.settings import TOPIC_SETTINGS, QueueSettings, TopicSettings
+
+GROUPS_TOPIC = "__groups"
+"""The internal topic that stores the state of consumer groups. A group's name hashes to a partition of this topic, and
+the leader of that partition is the group's coordinator."""
+TRANSACTIONS_TOPIC = "__raftmq_transactions"
+"""The same for transactions, by their ids. Users may have a topic of any name that does not begin with "__raftmq"."""
+INTERNAL_TOPICS = {TopicKind.CONSUMER_GROUPS: GROUPS_TOPIC, TopicKind.TRANSACTIONS: TRANSACTIONS_TOPIC}
+INTERNAL_PARTITIONS = 8
+_INTERNAL_BATCH_BYTES = 1024 * 1024
+
+_NAME_SHOWN = 253
+_REPLICAS_MAX = 2**31 - 1
+
+
+@frozen
+class TopicPolicy:
+    """The cluster's defaults and limits for topics. The default of a setting has the setting's name."""
+
+    partitions: int = 3
+    replication_factor: int = 3
+    min_in_sync_replicas: int = 0
+    """For topics that are created without this setting and without a replication factor. 0: the majority."""
+    max_batch_bytes: int = 1024 * 1024
+    message_id_window_ms: int = 10 * 60 * 1000
+    message_id_window_count: int = 10_000
+    partitions_max: int = 10_000
+    topics_total_max: int = 10_000
+    partitions_total_max: int = 20_000
+    """The most partitions of all topics together."""
+
+
+@frozen
+class CreateTopic:
+    """A request to create a topic. 0 stands for the cluster's default."""
+
+    name: str
+    partitions: int = 0
+    replication_factor: int = 0
+    settings: TopicSettings = TopicSettings()
+    queue_groups: tuple[tuple[str, QueueSettings], ...] = ()
+    """Created with the topic: name and settings of each."""
+    leader: int = 0
+    """The node that is to lead all partitions, if it may get replicas. 0: leaders are spread."""
+
+
+@frozen
+class AlterTopic:
+    """A request to alter a topic's settings, or to add partitions. Settings that `changes` does not name stay the
+    same."""
+
+    name: str
+    changes: Mapping[str, Value] = field(default_factory=dict)
+    partitions: int | None = None
+    """How many the topic is to have. The request is refused if the topic has more."""
+    replication_factor: int | None = None
+    """Cannot be altered: the request is refused if the topic has another number."""
+    expected_version: int = 0
+    """The request is refused unless the topic has this version. 0: any version will do."""
+
+
+def create_topic(
+    image: MetadataImage, request: CreateTopic, policy: TopicPolicy, unreachable: Collection[NodeId] = ()
+) -> list[Event]:
+    """Create a topic with its queue groups, and choose the nodes for its replicas.
+
+    `unreachable` lists the nodes that seem to be down but are not fenced yet: see ``placement.eligible``.
+
+    Raises InvalidArgument, AlreadyExists, PreconditionFailed (more replicas than nodes, or more topics or partitions
+    than the cluster may have) or NotEnoughReplicas (too few nodes are up for a majority of the replicas).
+    """
+    check_name(request.name)
+    if request.name in image.topics:
+        raise AlreadyExists(f"topic {request.name} exists", field="name")
+    partitions = request.partitions or policy.partitions
+    replicas = request.replication_factor or policy.replication_factor
+    check_range(partitions, 1, policy.partitions_max, "partitions")
+    check_range(replicas, 1, _REPLICAS_MAX, "replication_factor")
+    staying = [node for node in image.nodes.values() if not node.leaving]
+    if replicas > len(staying):
+        raise PreconditionFailed(
+            f"{replicas} replicas need as many nodes, {len(staying)} have registered and are not drained",
+            field="replication_factor",
+        )
+    is_default = not request.replication_factor
+    settings = with_defaults(request.settings, policy, replicas, policy.min_in_sync_replicas if is_default else 0)
+    if len(image.topics) >= policy.topics_total_max:
+        raise PreconditionFailed(
+            f"the cluster has {len(image.topics)} topics and may have no more: delete some, or raise limits.max_topics",
+            field="name",
+        )
+    _check_total(image, partitions, policy)
+    candidates = _candidates(image)
+    placed = place(eligible(candidates, replicas, unreachable), partitions, replicas, image.loads)
+    placed = led_by(request.leader, candidates, placed)
+    created = TopicCreated(image.next_topic_id, request.name, replicas, _assigned(image, placed), settings)
+    if not request.queue_groups:
+        return [created]
+    # The groups come first: to them all partitions are added ones, which they read from the first record on.
+    return [*first_groups(image.replay(created), request.name, request.queue_groups), created]
+
+
+def create_internal_topic(
+    image: MetadataImage, kind: TopicKind, replicas: int, partitions: int = INTERNAL_PARTITIONS
+) -> list[Event]:
+    """Create the topic that stores consumer groups, or transactions. Returns no events if it exists.
+
+    Each partition gets one replica on each node that is not drained, but at most `replicas`. Raises NotEnoughReplicas.
+    """
+    if INTERNAL_TOPICS[kind] in image.topics:
+        return []
+    staying = _candidates(image)
+    replicas = min(replicas, len(staying))
+    staying = eligible(staying, replicas)
+    # A few dozen names that differ only in a number hash to every second partition. So nodes are chosen for the even
+    # partitions first, then for the odd ones: this spreads the partitions in use evenly over the nodes.
+    in_turn = [*range(0, partitions, 2), *range(1, partitions, 2)]
+    placed = dict(zip(in_turn, place(staying, partitions, replicas, image.loads), strict=True))
+    assigned = _assigned(image, [placed[number] for number in range(partitions)])
+    settings = TopicSettings(min_in_sync_replicas=majority(replicas), max_batch_bytes=_INTERNAL_BATCH_BYTES)
+    return [TopicCreated(image.next_topic_id, INTERNAL_TOPICS[kind], replicas, assigned, settings, kind=kind)]
+
+
+def _candidates(image: MetadataImage) -> list[Candidate]:
+    """The nodes that may get replicas: those that are not drained."""
+    return [Candidate(node.id, node.rack, node.fenced) for node in image.nodes.values() if not node.leaving]
+
+
+def _assigned(
+    image: MetadataImage, placed: Sequence[Sequence[ReplicaId]], first: int = 0
+) -> tuple[PartitionAssigned, ...]:
+    """New partitions, numbered from `first` on."""
+    return tuple(
+        PartitionAssigned(GroupId(image.next_group_id + number), PartitionId(first + number), tuple(replicas))
+        for number, replicas in enumerate(placed)
+    )
+
+
+def alter_topic(
+    image: MetadataImage,
+    request: AlterTopic,
+    policy: TopicPolicy,
+    wall_ms: int = 0,
+    unreachable: Collection[NodeId] = (),
+) -> list[Event]:
+    """Alter the settings of a topic, or give it more partitions. Returns no events if the topic has all that already.
+
+    The name and the replication factor cannot be altered: another replication factor requires moving data, not only a
+    setting. Nor can a topic lose partitions, because their records would be lost.
+
+    Raises UnknownTopic, InvalidArgument, which names the field, UnexpectedVersion, and the errors of ``create_topic``
+    about replicas and the number of partitions.
+    """
+    topic = topic_of_users(image, request.name)
+    if request.expected_version not in (0, topic.version):
+        raise UnexpectedVersion(
+            f"topic {topic.name} is of version {topic.version}, not {request.expected_version}",
+            field="expected_version",
+            metadata={"version": str(topic.version)},
+        )
+    if request.replication_factor not in (None, topic.replicas):
+        raise InvalidArgument(
+            f"topic {topic.name} has {topic.replicas} replicas, which is no setting that can be altered",
+            field="replication_factor",
+        )
+    changes: dict[str, Any] = {**request.changes}
+    settings = with_defaults(replace(topic.settings, **changes), policy, topic.replicas)
+    altered: list[Event] = [] if settings == topic.settings else [TopicAltered(topic.topic_id, settings)]
+    wanted = len(topic.partitions) if request.partitions is None else request.partitions
+    return altered + _add_partitions(image, topic, wanted, policy, wall_ms, unreachable)
+
+
+def _add_partitions(
+    image: MetadataImage,
+    topic: TopicRecord,
+    wanted: int,
+    policy: TopicPolicy,
+    wall_ms: int,
+    unreachable: Collection[NodeId],
+) -> list[Event]:
+    """Give `topic` as many partitions as `wanted`. The replicas of the new partitions are placed like those of a new
+    topic; the partitions that are there stay on their nodes."""
+    present = len(topic.partitions)
+    if wanted < present:
+        raise InvalidArgument(
+            f"topic {topic.name} has {present} partitions, and a topic cannot lose any: their records would be lost",
+            field="partitions",
+        )
+    if wanted == present:
+        return []
+    check_range(wanted, 1, policy.partitions_max, "partitions")
+    _check_total(image, wanted - present, policy)
+    nodes = eligible(_candidates(image), topic.replicas, unreachable)
+    placed = place(nodes, wanted - present, topic.replicas, image.loads)
+    return [PartitionsAdded(topic.topic_id, _assigned(image, placed, present), wall_ms)]
+
+
+def with_defaults(
+    settings: TopicSettings, policy: TopicPolicy, replicas: int, min_in_sync_replicas: int = 0
+) -> TopicSettings:
+    """Return `settings` with each 0 that stands for a default replaced by the cluster's default.
+    `min_in_sync_replicas`: the default of the setting of that name; 0: the majority of `replicas`. Raises
+    InvalidArgument."""
+    defaults: dict[str, Any] = {
+        option.name: getattr(policy, option.name, option.default)
+        for option in TOPIC_SETTINGS
+        if option.zero_is_default and not getattr(settings, option.name)
+    }
+    # A value below the majority would add nothing to Raft's guarantee; with a value above `replicas`, every write would
+    # be refused.
+    in_sync = settings.min_in_sync_replicas or min_in_sync_replicas or majority(replicas)
+    check_range(in_sync, majority(replicas), replicas, "min_in_sync_replicas")
+    defaults["min_in_sync_replicas"] = in_sync
+    complete = replace(settings, **defaults)
+    TOPIC_SETTINGS.check(complete)
+    _check_cleanup(complete)
+    return complete
+
+
+def _check_cleanup(settings: TopicSettings) -> None:
+    """Raises InvalidArgument for settings that contradict each other."""
+    if 0 < settings.max_compaction_lag_ms < settings.min_compaction_lag_ms:
+        least = TOPIC_SETTINGS["min_compaction_lag_ms"].text(settings.min_compaction_lag_ms)
+        raise InvalidArgument(
+            f"max_compaction_lag_ms is less than min_compaction_lag_ms, {least}", field="max_compaction_lag"
+        )
+    if not settings.deletes and settings.depth and settings.overflow == "drop_oldest":
+        raise InvalidArgument(
+            "overflow=drop_oldest removes records that cleanup_policy=compact keeps: take compact_delete, or another "
+            "overflow",
+            field="cleanup_policy",
+        )
+
+
+def delete_topic(image: MetadataImage, name: str) -> list[Event]:
+    """Delete a topic and its records. Raises the errors of ``topic_of_users``."""
+    return [TopicDeleted(topic_of_users(image, name).topic_id)]
+
+
+def topic_of_users(image: MetadataImage, name: str) -> TopicRecord:
+    """Find a topic that users may alter. Raises InvalidArgument (the name is reserved) or UnknownTopic."""
+    if is_own(name):
+        raise InvalidArgument(f"{name[:50]} belongs to raftmq", field="name")
+    topic = image.topics.get(name)
+    if topic is None:
+        raise UnknownTopic(f"there is no topic {name[:_NAME_SHOWN]!r}", field="name")
+    return topic
+
+
+def _check_total(image: MetadataImage, more: int, policy: TopicPolicy) -> None:
+    """Raises PreconditionFailed if the cluster would have too many partitions. They are limited because every replica
+    takes memory and heartbeats on its node, even when it is not used."""
+    present = len(image.groups)
+    if present + more > policy.partitions_total_max:
+        raise PreconditionFailed(
+            f"the cluster has {present} partitions and may have {policy.partitions_total_max}: delete topics, or "
+            "raise limits.max_partitions",
+            field="partitions",
+        )

@@ -1,0 +1,240 @@
+"""Users who sign in with a password, and their access keys: events, image and decisions. Pure.
+
+The metadata holds verifiers, from which no password can be read, and the secret by which nodes sign sessions. Neither
+appears in a ``repr``, so that no log line, error or trace shows them. They are in the controller's log, and so in
+backups. Of an access key it holds nothing secret: see ``raftmq.common.auth.keys``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import field, replace
+from types import MappingProxyType
+from typing import TYPE_CHECKING
+
+from raftmq.common.auth.scram import ITERATIONS_MIN, MECHANISMS, Verifier
+from raftmq.common.frozen import frozen
+from raftmq.core.metadata.maps import with_changes, without
+from raftmq.errors import AlreadyExists, InvalidArgument, NotFound, PreconditionFailed
+
+if TYPE_CHECKING:
+    from raftmq.core.metadata.image import MetadataImage
+
+USERS_MAX = 10_000
+KEYS_MAX = 20_000
+KEYS_OF_USER_MAX = 10
+SECRET_BYTES = 32
+ITERATIONS_MAX = 65_536
+"""A node computes so many where a program sends a password instead of a proof."""
+SALT_BYTES = range(8, 65)
+ENDED_MAX = 100
+"""Sessions that one user has ended, and that have not expired. Of more, those that expire first are forgotten, and all
+of this user that expire before the rest count as ended."""
+CLOCK_SKEW_S = 3_600
+"""Ended sessions are remembered for longer than they would last: clocks of nodes differ."""
+_NAME = re.compile(r"[A-Za-z0-9._@+-]{1,128}")
+
+
+@frozen
+class UserSet:
+    """A user was added, or got another password. The image keeps this event as the user's record."""
+
+    name: str
+    version: int
+    """Counts the changes of all users, from 1. It is never reused: a user who was deleted and added again has another
+    version, so that old sessions stay invalid."""
+    verifiers: tuple[Verifier, ...]
+    """One for each mechanism."""
+
+
+@frozen
+class UserDeleted:
+    """The password and all access keys of the user are gone."""
+
+    name: str
+
+
+@frozen
+class ClusterSecretSet:
+    """The cluster has a secret, which only its nodes know. It is set once, when it is needed for the first time."""
+
+    secret: bytes = field(repr=False)
+
+
+@frozen
+class SessionEnded:
+    """A user has logged out. Sessions of one user are told apart by their expiry, in seconds since 1970."""
+
+    name: str
+    expires_s: int
+    now_s: int
+
+
+@frozen
+class AccessKeyMade:
+    """The image keeps this event as the key's record. Its user need not have a password."""
+
+    key_id: str
+    user: str
+    seed: str
+    """The name of the seed from which its secret follows."""
+    wall_ms: int
+
+
+@frozen
+class AccessKeyWithdrawn:
+    key_id: str
+
+
+KeyEvent = AccessKeyMade | AccessKeyWithdrawn
+UserEvent = UserSet | UserDeleted | ClusterSecretSet | SessionEnded | KeyEvent
+
+
+@frozen
+class Users:
+    """All users at one version of the metadata."""
+
+    by_name: Mapping[str, UserSet] = field(default_factory=lambda: MappingProxyType({}))
+    newest_version: int = 0
+    """The highest version that any user has had."""
+    secret: bytes = field(default=b"", repr=False)
+    """Empty: it was not needed yet."""
+    ended: Mapping[str, tuple[int, ...]] = field(default_factory=lambda: MappingProxyType({}))
+    """When the sessions would have expired that their users have ended, ascending, by user."""
+    keys: Mapping[str, AccessKeyMade] = field(default_factory=lambda: MappingProxyType({}))
+    """By id."""
+
+    def names(self) -> list[str]:
+        """Of all who have a password or an access key, sorted."""
+        return sorted({*self.by_name, *(key.user for key in self.keys.values())})
+
+    def keys_of(self, name: str) -> list[str]:
+        """The ids of a user's access keys, sorted."""
+        return sorted(key.key_id for key in self.keys.values() if key.user == name)
+
+    def version(self, name: str) -> int:
+        """0 if there is no such user."""
+        found = self.by_name.get(name)
+        return 0 if found is None else found.version
+
+    def verifier(self, name: str, mechanism: str) -> Verifier | None:
+        found = self.by_name.get(name)
+        return next((one for one in found.verifiers if one.mechanism == mechanism), None) if found is not None else None
+
+    def has_ended(self, name: str, expires_s: int) -> bool:
+        """Whether the user has logged out of the session with this expiry."""
+        ended = self.ended.get(name, ())
+        return expires_s in ended or (len(ended) == ENDED_MAX and expires_s < ended[0])
+
+    def content(self) -> tuple[object, ...]:
+        """Everything, for the digest of the image."""
+        keys = [
+            (verifier.salt, verifier.stored_key, verifier.server_key)
+            for _, user in sorted(self.by_name.items())
+            for verifier in user.verifiers
+        ]
+        older = sorted(self.by_name.items()), keys, self.newest_version, self.secret, sorted(self.ended.items())
+        return *older, *sorted(self.keys.items())
+
+
+NO_USERS = Users()
+
+
+def replay_user(users: Users, event: UserEvent) -> Users:
+    """Apply `event` and return the users. No event contradicts them: deleting a user that does not exist changes
+    nothing, and the first secret stays."""
+    match event:
+        case UserSet():
+            newest = max(users.newest_version, event.version)
+            return replace(users, by_name=with_changes(users.by_name, {event.name: event}), newest_version=newest)
+        case UserDeleted(name):
+            return replace(users, by_name=without(users.by_name, [name]), keys=without(users.keys, users.keys_of(name)))
+        case AccessKeyMade():
+            return replace(users, keys=with_changes(users.keys, {event.key_id: event}))
+        case AccessKeyWithdrawn(key_id):
+            return replace(users, keys=without(users.keys, [key_id]))
+        case ClusterSecretSet(secret):
+            return replace(users, secret=users.secret or secret)
+        case SessionEnded(name, expires_s, now_s):
+            ended = {**users.ended, name: tuple(sorted({*users.ended.get(name, ()), expires_s}))[-ENDED_MAX:]}
+            kept = {user: tuple(at for at in listed if at > now_s - CLOCK_SKEW_S) for user, listed in ended.items()}
+            return replace(users, ended=MappingProxyType({user: listed for user, listed in kept.items() if listed}))
+
+
+def set_user(
+    image: MetadataImage, name: str, verifiers: tuple[Verifier, ...], secret: bytes, *, is_known: bool = False
+) -> Sequence[UserEvent]:
+    """Add a user or, with `is_known`, give a user another password. `secret`: random, for a cluster that has none yet.
+
+    Raises InvalidArgument, which names the field of ``raftmq.v1.SetUserRequest``, AlreadyExists, NotFound, and
+    PreconditionFailed if there are `USERS_MAX` users.
+    """
+    check_name(name, "name")
+    _check(verifiers)
+    known = image.users.by_name.get(name)
+    if known is not None and known.verifiers == verifiers:
+        return []  # salts are random: this is the same request once more
+    if is_known and known is None:
+        raise NotFound(f"there is no user {name} with a password", field="name")
+    if not is_known and known is not None:
+        raise AlreadyExists(f"there is a user {name} already", field="name")
+    if known is None and len(image.users.by_name) >= USERS_MAX:
+        raise PreconditionFailed(f"there are {USERS_MAX} users: delete some first", field="name")
+    return [*set_secret(image, secret), UserSet(name, image.users.newest_version + 1, verifiers)]
+
+
+def delete_user(image: MetadataImage, name: str) -> Sequence[UserEvent]:
+    """Raises NotFound."""
+    if name not in image.users.by_name and not image.users.keys_of(name):
+        raise NotFound(f"there is no user {name[:128]!r}", field="name")
+    return [UserDeleted(name)]
+
+
+def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
+    """`key`: with a random id. Raises InvalidArgument, and PreconditionFailed if there are too many."""
+    check_name(key.user, "user")
+    if key.key_id in image.users.keys:
+        return []  # ids are random: this is the same request once more
+    if len(image.users.keys_of(key.user)) >= KEYS_OF_USER_MAX:
+        raise PreconditionFailed(f"{key.user} has {KEYS_OF_USER_MAX} access keys: withdraw one first", field="user")
+    if len(image.users.keys) >= KEYS_MAX:
+        raise PreconditionFailed(f"there are {KEYS_MAX} access keys: withdraw some first", field="user")
+    return [key]
+
+
+def withdraw_key(image: MetadataImage, key_id: str) -> Sequence[UserEvent]:
+    """Raises NotFound, which does not repeat the id: somebody may have given the secret in its place."""
+    if key_id not in image.users.keys:
+        raise NotFound("there is no access key of this id", field="key_id")
+    return [AccessKeyWithdrawn(key_id)]
+
+
+def end_session(image: MetadataImage, name: str, expires_s: int, now_s: int) -> Sequence[UserEvent]:
+    """`now_s`: seconds since 1970."""
+    return [] if image.users.has_ended(name, expires_s) else [SessionEnded(name, expires_s, now_s)]
+
+
+def set_secret(image: MetadataImage, secret: bytes) -> Sequence[UserEvent]:
+    return [] if image.users.secret else [ClusterSecretSet(secret)]
+
+
+def check_name(name: str, where: str) -> None:
+    """Raises InvalidArgument, which names the field `where`."""
+    if not _NAME.fullmatch(name):
+        raise InvalidArgument("a user's name has 1 to 128 of a-z, A-Z, 0-9 and '._@+-'", field=where)
+
+
+def _check(verifiers: Sequence[Verifier]) -> None:
+    if sorted(verifier.mechanism for verifier in verifiers) != sorted(MECHANISMS):
+        raise InvalidArgument(f"must have one for each of {', '.join(MECHANISMS)}", field="verifiers")
+    for number, verifier in enumerate(verifiers):
+        size = 32 if verifier.mechanism == "SCRAM-SHA-256" else 64
+        where = f"verifiers[{number}]"
+        if len(verifier.salt) not in SALT_BYTES:
+            raise InvalidArgument("has 8 to 64 bytes", field=f"{where}.salt")
+        if not ITERATIONS_MIN <= verifier.iterations <= ITERATIONS_MAX:
+            raise InvalidArgument(f"is not in {ITERATIONS_MIN} to {ITERATIONS_MAX}", field=f"{where}.iterations")
+        for name in ("stored_key", "server_key"):
+            if len(getattr(verifier, name)) != size:
+                raise InvalidArgument(f"has {size} bytes with {verifier.mechanism}", field=f"{where}.{name}")

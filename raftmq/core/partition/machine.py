@@ -1,0 +1,424 @@
+"""The state machine of a partition: what its committed log, applied in order, amounts to.
+
+    committed entries ──apply──> producers, message ids, log start, clocks ──take_rows──> derived rows
+                                               ^
+                                               └──restore── derived rows of an earlier run
+
+Every replica that has applied the same entries has the same state. No clock is read: both clocks come out of the
+entries, stamped by the leader. Records themselves are not looked at; they *are* the log.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from functools import partial
+
+from google.protobuf.message import DecodeError
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import LogIndex, Offset, ProducerId, WallMs
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.core.partition import commands
+from raftmq.core.partition.commands import FoldCommand, checked_fold
+from raftmq.core.partition.compaction import accepted
+from raftmq.core.partition.message_ids import DEFAULT_WINDOW, MessageIdTable, NamedBatch, Window
+from raftmq.core.partition.producers import (
+    APPEND,
+    EXPIRY_MS,
+    LogPosition,
+    ProducerState,
+    ProducerTable,
+    advance,
+    ended,
+    joined,
+    knows_end,
+)
+from raftmq.core.partition.queues.codec import read_settles
+from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, Reserve, Settle
+from raftmq.core.partition.queues.group import Now
+from raftmq.core.partition.queues.machine import Bounds, Queues
+from raftmq.core.partition.transactions import Aborted, Transactions
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.batch import (
+    BATCH_VERSION,
+    FLAG_COMMIT,
+    FLAG_CONTROL,
+    FLAG_TRANSACTIONAL,
+    FLAG_UNNUMBERED,
+    RECORD_IDS_VERSION,
+    TRANSACTION_VERSION,
+    VERDICTS_VERSION,
+    message_id_of,
+)
+from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.named import read_record_ids
+from raftmq.core.records.state import PoisonEntry, StateKind, StateMachine, poison
+from raftmq.errors import RaftmqError
+from raftmq.internal.v1 import storage_pb2
+from raftmq.v1 import types_pb2
+
+APPLIED_KEY = b""
+_PRODUCER_KEY = struct.Struct(">Q")
+_MESSAGE_ID_KEY = struct.Struct(">Q")
+_OFFSET_KEY = struct.Struct(">Q")
+
+StateRow = tuple[StateKind, bytes, bytes | None]
+"""A derived row; None: the row is gone."""
+
+
+@frozen
+class _Batch:
+    """A batch of the log as the tables see it (``producers.SentBatch``)."""
+
+    producer_id: ProducerId
+    producer_epoch: int
+    first_sequence: int
+    count: int
+    crc: int
+    message_id: str
+    transaction: ProducerId
+    flags: int
+    priority: int
+
+
+class PartitionMachine(StateMachine):
+    """Derived state of one replica of a partition.
+
+    The host applies committed entries in order, each exactly once. It may hand out derived rows (`take_rows`) as seldom
+    as it likes: whatever is not on disk is replayed from the log, so they need no sync and must never be
+    written ahead of the entries they come from.
+
+    PoisonEntry from `apply` means that the partition must stop on this node. The state is as it was before.
+    """
+
+    def __init__(self, producer_expiry_ms: int = EXPIRY_MS) -> None:
+        super().__init__()
+        self.producers = ProducerTable(producer_expiry_ms)
+        self.message_ids = MessageIdTable()
+        self.transactions = Transactions()
+        self.queues = Queues()
+        self.fold: FoldCommand | None = None
+        """How far the log is to be compacted (``partition.compaction``). None: it never was."""
+        self.prioritized_below = 0
+        """The end of the newest batch with a priority that this process has applied. A hint for leaders of queues, and
+        no part of the state: it is not stored, and decides nothing."""
+        self._dirty: set[ProducerId] = set()
+        self._dirty_ids: dict[int, NamedBatch | None] = {}
+        """By their number; None: forgotten."""
+        self._dirty_aborted: dict[Offset, Aborted | None] = {}
+        """By where their end stands; None: forgotten."""
+        self._taken_index = LogIndex(0)
+
+    @property
+    def last_stable_offset(self) -> Offset:
+        return self.transactions.last_stable(self.next_offset)
+
+    @property
+    def whole_from(self) -> Offset:
+        """Queue groups begin here at the earliest, as they read no base."""
+        return self.log_start_offset if self.fold is None else max(self.log_start_offset, self.fold.before)
+
+    def log_begins(self, offset: Offset) -> None:
+        """The log of this replica begins at `offset`, since it is compacted: transactions that ended before need not be
+        known any more. Others are, as ever, for as long as they can be read."""
+        self._forget_aborted(offset)
+
+    def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        states: list[tuple[ProducerId, ProducerState]] = []
+        named: list[NamedBatch] = []
+        aborted: list[Aborted] = []
+        queues: list[tuple[StateKind, bytes, bytes]] = []
+        applied = storage_pb2.AppliedRow()
+        for kind, key, value in stored:
+            if kind is StateKind.PRODUCER:
+                states.append((ProducerId(*_PRODUCER_KEY.unpack(key)), ProducerState.decode(value)))
+            elif kind is StateKind.MESSAGE_ID:
+                named.append(NamedBatch.decode(_MESSAGE_ID_KEY.unpack(key)[0], value))
+            elif kind is StateKind.ABORTED:
+                aborted.append(Aborted.decode(_OFFSET_KEY.unpack(key)[0], value))
+            elif kind >= StateKind.QUEUE_GROUP:
+                queues.append((kind, key, value))
+            else:
+                assert (kind, key) == (StateKind.APPLIED, APPLIED_KEY), f"no row of a partition: {kind!r} {key!r}"
+                applied = storage_pb2.AppliedRow.FromString(value)
+                self._restore_applied(applied)
+        assert self.applied_index > 0 or not (states or named or queues), "rows without an applied row"
+        self.producers = ProducerTable(self.producers.expiry_ms, states)
+        window = Window(applied.window.count, applied.window.age_ms) if applied.HasField("window") else DEFAULT_WINDOW
+        self.message_ids = MessageIdTable(window, applied.message_ids, named)
+        began = Offset(applied.transactions_from - 1) if applied.transactions_from else None
+        self.transactions.restore(began, states, aborted)
+        self.queues.restore(queues, Now(self.log_tick, self.wall_ms))
+
+    def apply(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
+        """Apply a committed entry (its payload is not needed). Returns what the ops of queue groups in it are answered,
+        one for each. Raises PoisonEntry; nothing has changed then."""
+        assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
+        self._check(entry)
+        answers: tuple[QueueAnswer, ...] = ()
+        match entry.kind:
+            case EntryKind.DATA:
+                answers = self._apply_batch(entry)
+            case EntryKind.COMMAND:
+                answers = self._apply_command(entry)
+            case EntryKind.NOOP | EntryKind.MEMBERSHIP:
+                self.queues.pass_time(Now(entry.log_tick, entry.wall_ms))
+        # Nothing below can fail.
+        self._dirty.update(self.producers.expire(entry.log_tick))
+        self._forget_ids(entry.log_tick)
+        self.applied_index = entry.index
+        self.next_offset = entry.next_offset
+        self.log_tick = entry.log_tick
+        self.wall_ms = WallMs(entry.wall_ms)
+        return answers
+
+    def take_rows(self) -> list[StateRow]:
+        """Rows that changed since the last call, in order of (kind, key); to be written in one batch."""
+        if self._taken_index == self.applied_index:
+            return []
+        self._taken_index = self.applied_index
+        rows: list[StateRow] = [self._applied_row()]
+        for producer_id in sorted(self._dirty):
+            state = self.producers.get(producer_id, self.log_tick)
+            key = _PRODUCER_KEY.pack(producer_id)
+            rows.append((StateKind.PRODUCER, key, None if state is None else state.encode()))
+        self._dirty.clear()
+        for number, batch in sorted(self._dirty_ids.items(), key=lambda item: item[0]):
+            key = _MESSAGE_ID_KEY.pack(number)
+            rows.append((StateKind.MESSAGE_ID, key, None if batch is None else batch.encode()))
+        self._dirty_ids.clear()
+        for marker, one in sorted(self._dirty_aborted.items(), key=lambda item: item[0]):
+            rows.append((StateKind.ABORTED, _OFFSET_KEY.pack(marker), None if one is None else one.encode()))
+        self._dirty_aborted.clear()
+        return rows + self.queues.take_rows()
+
+    def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
+        """Everything that there is, in order of (kind, key): what ``restore`` needs to come to this very state."""
+        producers = sorted(self.producers, key=lambda item: item[0])
+        return [
+            self._applied_row(),
+            *((StateKind.PRODUCER, _PRODUCER_KEY.pack(number), state.encode()) for number, state in producers),
+            *((StateKind.MESSAGE_ID, _MESSAGE_ID_KEY.pack(named.number), named.encode()) for named in self.message_ids),
+            *((StateKind.ABORTED, _OFFSET_KEY.pack(one.marker), one.encode()) for one in self.transactions),
+            *self.queues.all_rows(),
+        ]
+
+    def _applied_row(self) -> tuple[StateKind, bytes, bytes]:
+        ids = self.message_ids
+        applied = storage_pb2.AppliedRow(
+            applied_index=self.applied_index,
+            next_offset=self.next_offset,
+            log_tick=self.log_tick,
+            wall_ms=self.wall_ms,
+            log_start_offset=self.log_start_offset,
+            raft_start=self.raft_start,
+            message_ids=ids.total,
+            transactions_from=0 if self.transactions.began is None else self.transactions.began + 1,
+        )
+        if ids.window != DEFAULT_WINDOW:
+            applied.window.count, applied.window.age_ms = ids.window.count, ids.window.age_ms
+        if self.fold is not None:
+            applied.fold.CopyFrom(storage_pb2.FoldCommand(**to_fields(self.fold)))
+        return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
+
+    def _restore_applied(self, row: storage_pb2.AppliedRow) -> None:
+        self.applied_index = self._taken_index = LogIndex(row.applied_index)
+        self.next_offset = Offset(row.next_offset)
+        self.log_start_offset = Offset(row.log_start_offset)
+        self.raft_start = LogIndex(max(1, row.raft_start))
+        self.log_tick = row.log_tick
+        self.wall_ms = WallMs(row.wall_ms)
+        self.fold = checked_fold(from_message(FoldCommand, row.fold)) if row.HasField("fold") else None
+
+    def _check(self, entry: LogEntry) -> None:
+        """What holds for every entry that an honest leader made."""
+        if entry.base_offset != self.next_offset:
+            raise poison(entry, f"begins at offset {entry.base_offset}, the next one is {self.next_offset}")
+        if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
+            raise poison(
+                entry,
+                f"goes back in time: log tick {entry.log_tick} after {self.log_tick}, "
+                f"wall stamp {entry.wall_ms} after {self.wall_ms}",
+            )
+        if (entry.count > 0) != (entry.kind is EntryKind.DATA):
+            raise poison(entry, f"is a {entry.kind.name} with {entry.count} records")
+
+    def _apply_batch(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
+        """Assert the leader's decision, and remember the batch.
+
+        A batch that should have been refused cannot be refused here: its offsets are given away, and a hole would be
+        left in the partition. It means that this replica's state and the leader's differ, so the partition stops.
+        """
+        batch = _read_batch(entry)
+        now = Now(entry.log_tick, entry.wall_ms)
+        if batch.flags & FLAG_CONTROL:
+            self._end_transaction(batch, entry)
+            self.queues.pass_time(now)
+            self.queues.end_transaction(batch.transaction, now, commit=bool(batch.flags & FLAG_COMMIT))
+            return ()
+        settles = self._check_verdicts(entry) if entry.version == VERDICTS_VERSION else ()
+        if entry.version == RECORD_IDS_VERSION:
+            self._remember_records(batch, entry)
+        elif batch.producer_id or batch.message_id or batch.transaction:
+            self._remember(batch, entry)
+        if batch.priority:
+            self.prioritized_below = entry.next_offset
+        if settles:
+            return self.queues.apply(QueueCommand(settles), now, Bounds(self.whole_from, self.next_offset))
+        self.queues.pass_time(now)
+        return ()
+
+    def _check_verdicts(self, entry: LogEntry) -> tuple[Settle, ...]:
+        """The verdicts that are one entry with its batch: the leader has made sure that they count."""
+        try:
+            settles = read_settles(entry.inline)
+        except ValueError as error:
+            raise poison(entry, f"holds {error}") from None
+        objection = self.queues.objection(settles, entry.log_tick)
+        if objection:
+            raise poison(entry, f"settles what it may not: {objection}")
+        return settles
+
+    def _remember(self, batch: _Batch, entry: LogEntry) -> None:
+        """Assert the decision on a batch that says who sent it, before anything changes; then remember it."""
+        try:
+            original = None
+            if batch.message_id:
+                original = self.message_ids.find(batch, entry.log_tick)
+            decision = self.producers.decide(batch, entry.log_tick)
+        except RaftmqError as error:
+            raise poison(entry, f"should have been refused: {error.reason}: {error.message}") from error
+        if decision != APPEND or original is not None:
+            raise poison(entry, f"should have been answered as a duplicate: {batch}")
+        placement = _placement(entry)
+        if batch.message_id:
+            self._forget_ids(entry.log_tick)
+            remembered = self.message_ids.remember(batch, placement)
+            self._dirty_ids[remembered.number] = remembered
+        producer_id = batch.producer_id or batch.transaction
+        if producer_id:
+            state = self.producers.get(producer_id, entry.log_tick)
+            self.producers.put(producer_id, advance(state, batch, placement))
+            self._dirty.add(producer_id)
+        if batch.transaction:
+            self.transactions.wrote(batch.transaction, entry.base_offset)
+
+    def _remember_records(self, batch: _Batch, entry: LogEntry) -> None:
+        """The same for a batch with an id for each record: the leader has left out those that were known."""
+        try:
+            ids = read_record_ids(entry.inline, entry.count)
+        except ValueError as error:
+            raise poison(entry, f"holds {error}") from None
+        if batch.producer_id or batch.message_id:
+            raise poison(entry, f"has ids for its records, and says who sent it: {batch}")
+        for record_id in ids:
+            if self.message_ids.original(record_id, entry.log_tick) is not None:
+                raise poison(entry, f"should have been without the record of id {record_id!r}, a duplicate")
+        self._forget_ids(entry.log_tick)
+        for remembered in self.message_ids.remember_records(ids, _placement(entry)):
+            self._dirty_ids[remembered.number] = remembered
+
+    def _end_transaction(self, marker: _Batch, entry: LogEntry) -> None:
+        """Nothing changes if the partition knows this end already: a leader does not append it twice."""
+        producer_id, epoch, number = marker.transaction, marker.producer_epoch, marker.first_sequence
+        state = self.producers.get(producer_id, entry.log_tick)
+        if knows_end(state, epoch, number=number):
+            raise poison(entry, f"ends a transaction of producer {producer_id} that has ended before epoch {epoch}")
+        self.producers.put(producer_id, ended(state, epoch, entry.log_tick, number))
+        self._dirty.add(producer_id)
+        aborted = self.transactions.end(producer_id, entry.base_offset, commit=bool(marker.flags & FLAG_COMMIT))
+        if aborted is not None:
+            self._dirty_aborted[aborted.marker] = aborted
+
+    def _joins(self, log_tick: int, op: Reserve) -> bool:
+        """Messages of a queue are acknowledged in a producer's transaction, which is open here from now on. False: it
+        has ended, or the one before has not."""
+        state = self.producers.get(op.producer_id, log_tick)
+        try:
+            state = joined(state, op.producer_id, op.producer_epoch, log_tick)
+        except RaftmqError:
+            return False
+        self.producers.put(op.producer_id, state)
+        self._dirty.add(op.producer_id)
+        return True
+
+    def _forget_ids(self, log_tick: int) -> None:
+        for gone in self.message_ids.forget(log_tick):
+            self._dirty_ids[gone.number] = None
+
+    def _apply_command(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
+        """A command is a request: what becomes of it is decided here, by every replica alike."""
+        try:
+            command = commands.decode(entry.inline, entry.version)
+        except PoisonEntry as error:
+            raise poison(entry, f"holds {error}") from None
+        now = Now(entry.log_tick, entry.wall_ms)
+        if isinstance(command, QueueCommand):
+            bounds = Bounds(self.whole_from, self.next_offset)
+            return self.queues.apply(command, now, bounds, partial(self._joins, entry.log_tick))
+        self.queues.pass_time(now)
+        match command:
+            case commands.TickCommand():
+                pass
+            case commands.TrimCommand(offset, index, makes_room):
+                self._trim(offset, LogIndex(min(index, entry.index)), now, makes_room=makes_room)
+            case commands.WindowCommand(window):
+                # What the window so far has forgotten stays forgotten under a wider one.
+                self._forget_ids(entry.log_tick)
+                self.message_ids.window = window
+            case FoldCommand():
+                self.fold = accepted(self.fold, command, self.foldable_before(), entry.index)
+        return ()
+
+    def foldable_before(self) -> Offset:
+        """The highest offset up to which the log may be compacted."""
+        stable = self.last_stable_offset
+        return self.queues.bound(min(stable, self.queues.done_below())) if self.queues else stable
+
+    def _trim(self, offset: Offset, index: LogIndex, now: Now, *, makes_room: bool) -> None:
+        """It never takes a start back, nor past what is committed, nor what a queue or an open transaction needs."""
+        asked, stable = min(offset, self.next_offset), self.last_stable_offset
+        wanted = max(self.log_start_offset, min(asked, stable))
+        start = self.queues.trim(wanted, now, makes_room=makes_room) if self.queues else wanted
+        self.log_start_offset = max(self.log_start_offset, start)
+        if start >= wanted and asked <= stable:  # else the entries before it hold what can still be read
+            self.raft_start = max(self.raft_start, index)
+        self._forget_aborted(self.log_start_offset)
+
+    def _forget_aborted(self, below: Offset) -> None:
+        for gone in self.transactions.forget(below):
+            self._dirty_aborted[gone.marker] = None
+
+
+def _placement(entry: LogEntry) -> LogPosition:
+    return LogPosition(entry.base_offset, entry.index, entry.term, WallMs(entry.wall_ms), entry.log_tick)
+
+
+def _read_batch(entry: LogEntry) -> _Batch:
+    if not BATCH_VERSION <= entry.version <= RECORD_IDS_VERSION:
+        raise poison(entry, f"holds a batch of version {entry.version}; this node understands {RECORD_IDS_VERSION}")
+    try:
+        header = types_pb2.BatchHeader.FromString(entry.inline)
+    except DecodeError:
+        raise poison(entry, "holds a batch whose header cannot be read") from None
+    if (header.count, header.crc32c) != (entry.count, entry.payload_crc):
+        raise poison(
+            entry,
+            f"has {entry.count} records with CRC-32C {entry.payload_crc:#010x}, its batch header says "
+            f"{header.count} with {header.crc32c:#010x}",
+        )
+    if (header.flags != 0) != (entry.version == TRANSACTION_VERSION):
+        raise poison(entry, f"holds a batch of version {entry.version} with flags {header.flags:#x}")
+    is_numbered = not header.flags & (FLAG_UNNUMBERED | FLAG_CONTROL)
+    return _Batch(
+        ProducerId(header.producer_id if is_numbered else 0),
+        header.producer_epoch,
+        header.first_sequence,
+        header.count,
+        header.crc32c,
+        message_id_of(header),
+        ProducerId(header.producer_id if header.flags & FLAG_TRANSACTIONAL else 0),
+        header.flags,
+        header.priority,
+    )

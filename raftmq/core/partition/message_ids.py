@@ -1,0 +1,310 @@
+"""What a partition remembers of the message ids of clients without a producer id, and what follows for the next batch.
+
+A client that keeps no state of its own (a shell command, a function that is run anew for every event) gives its batch
+an id of its choice. While the id is in the window, the same batch again is a duplicate and is answered with where it
+went the first time. The window is bounded twice::
+
+    ids        | a | b | c | d | e | f | g |        the newest at the right, numbered in this order
+    by count           `--- newest `count` ---'
+    by age         `-- of the last `age_ms` --'     both must hold: here c to g are remembered
+
+Age is *log tick*, milliseconds of led time, so that a retry is not too late because there was no leader. The window
+itself comes out of the log too (``commands.WindowCommand``): all replicas agree on it at every entry.
+
+As with sequences, the leader decides when it proposes, over the applied table and its own uncommitted batches, and
+every replica asserts the same decision when it applies.
+
+A batch may instead have an id for each record (``records.named``). Each is remembered as a batch of one record, in the
+same window. For these the content is not compared: the first record under an id wins, and later ones are left out.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
+from raftmq.common.protobuf import from_message
+from raftmq.core.partition.producers import (
+    APPEND,
+    Decision,
+    Duplicate,
+    LogPosition,
+    ProducerOverlay,
+    ProducerState,
+    ProducerTable,
+    SentBatch,
+)
+from raftmq.errors import InvalidArgument
+from raftmq.internal.v1 import storage_pb2
+
+
+@frozen
+class Window:
+    """How long ids are remembered."""
+
+    count: int
+    """At most so many, the newest."""
+    age_ms: int
+    """And for so many milliseconds of log tick."""
+
+
+DEFAULT_WINDOW = Window(10_000, 10 * 60 * 1000)
+"""Until the log says otherwise. Frozen: replicas of different versions must decide alike."""
+
+
+@frozen
+class NamedBatch:
+    """A batch as it is remembered."""
+
+    number: int
+    """How many ids the partition had remembered before it."""
+    message_id: str
+    count: int
+    crc: int
+    base_offset: Offset
+    log_index: LogIndex
+    term: Term
+    wall_ms: WallMs
+    log_tick: int
+
+    @classmethod
+    def of(cls, number: int, batch: SentBatch, placement: LogPosition) -> NamedBatch:
+        return cls(
+            number,
+            batch.message_id,
+            batch.count,
+            batch.crc,
+            placement.base_offset,
+            placement.index,
+            placement.term,
+            placement.wall_ms,
+            placement.log_tick,
+        )
+
+    @classmethod
+    def of_records(cls, number: int, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
+        """One for each record of a batch, numbered from `number` on."""
+        first, rest = placement.base_offset, (placement.index, placement.term, placement.wall_ms, placement.log_tick)
+        return [cls(number + at, record_id, 1, 0, Offset(first + at), *rest) for at, record_id in enumerate(ids)]
+
+    def encode(self) -> bytes:
+        """A serialised MessageIdRow; the number is its key."""
+        return storage_pb2.MessageIdRow(
+            message_id=self.message_id,
+            count=self.count,
+            crc32c=self.crc,
+            base_offset=self.base_offset,
+            log_index=self.log_index,
+            term=self.term,
+            wall_ms=self.wall_ms,
+            log_tick=self.log_tick,
+        ).SerializeToString()
+
+    @classmethod
+    def decode(cls, number: int, row: bytes) -> NamedBatch:
+        message = storage_pb2.MessageIdRow.FromString(row)
+        return from_message(cls, message, number=number, crc=message.crc32c)
+
+
+def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
+    """`known`, the original of `batch`. Raises InvalidArgument where the id was another batch's: to answer that with a
+    receipt would lose records."""
+    if (known.count, known.crc) != (batch.count, batch.crc):
+        raise InvalidArgument(
+            f"message id {batch.message_id!r} was another batch before: {known.count} records with CRC-32C "
+            f"{known.crc:#010x}, now {batch.count} with {batch.crc:#010x}",
+            field="message_id",
+        )
+    return known
+
+
+class MessageIdTable:
+    """The ids of a partition, as applied."""
+
+    def __init__(self, window: Window = DEFAULT_WINDOW, total: int = 0, batches: Iterable[NamedBatch] = ()) -> None:
+        self.window = window
+        self.total = total
+        """Ids ever remembered: the number that the next one gets."""
+        self._order = deque(sorted(batches, key=lambda batch: batch.number))
+        """By number, which is the order of their log ticks too. A dict finds its first item only behind all that were
+        deleted."""
+        self._batches = {batch.message_id: batch for batch in self._order}
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def __iter__(self) -> Iterator[NamedBatch]:
+        """Oldest first."""
+        return iter(self._order)
+
+    def get(self, message_id: str) -> NamedBatch | None:
+        """Whether it still counts is for the caller to see."""
+        return self._batches.get(message_id)
+
+    def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
+        """The original of `batch` as it counts at `log_tick`; None: it is new. Raises InvalidArgument."""
+        known = self.original(batch.message_id, log_tick)
+        return None if known is None else same_batch(known, batch)
+
+    def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
+        """What came first under this id, if that counts at `log_tick`."""
+        known = self._batches.get(message_id)
+        return known if known is not None and self._counts(known, log_tick) else None
+
+    def remember(self, batch: SentBatch, placement: LogPosition) -> NamedBatch:
+        """`batch`, which is new, was appended."""
+        return self._add(NamedBatch.of(self.total, batch, placement))
+
+    def remember_records(self, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
+        """Records with these ids, which are new, were appended."""
+        return [self._add(named) for named in NamedBatch.of_records(self.total, ids, placement)]
+
+    def _add(self, named: NamedBatch) -> NamedBatch:
+        assert named.message_id not in self._batches, "what no longer counts is forgotten first"
+        self._batches[named.message_id] = named
+        self._order.append(named)
+        self.total += 1
+        return named
+
+    def forget(self, log_tick: int) -> list[NamedBatch]:
+        """Forget what no longer counts at `log_tick`; returns it."""
+        gone: list[NamedBatch] = []
+        while self._order and not self._counts(self._order[0], log_tick):
+            gone.append(self._batches.pop(self._order.popleft().message_id))
+        return gone
+
+    def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
+        window = self.window
+        return batch.number >= self.total - window.count and log_tick - batch.log_tick < window.age_ms
+
+
+class MessageIdOverlay:
+    """Uncommitted batches and windows of one leader in one term, over the applied `table`: decisions come out as if
+    everything had been applied. The caller's contract is that of ``producers.ProducerOverlay``.
+    """
+
+    def __init__(self, table: MessageIdTable) -> None:
+        self._table = table
+        self._batches: dict[str, NamedBatch] = {}
+        self._noted: deque[tuple[LogIndex, NamedBatch | Window]] = deque()
+        self._window: Window | None = None
+        """The newest one noted."""
+        self._next = 0
+        """The number after the newest one noted."""
+        self._floor = 0
+        """Numbers below it were forgotten under a window that has been replaced since."""
+
+    def __len__(self) -> int:
+        """Batches and windows noted and not yet applied."""
+        return len(self._noted)
+
+    @property
+    def window(self) -> Window:
+        """As of everything noted."""
+        return self._table.window if self._window is None else self._window
+
+    def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
+        """See ``MessageIdTable.find``. `log_tick` is that of the entry which is to carry the batch."""
+        known = self.original(batch.message_id, log_tick)
+        return None if known is None else same_batch(known, batch)
+
+    def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
+        """See ``MessageIdTable.original``."""
+        known = self._batches.get(message_id) or self._table.get(message_id)
+        return known if known is not None and self._counts(known, log_tick) else None
+
+    def note(self, batch: SentBatch, placement: LogPosition) -> None:
+        """`batch`, which is new, has been proposed at `placement`."""
+        self._note_named([NamedBatch.of(self._total, batch, placement)], placement.index)
+
+    def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:
+        """Records with these ids, which are new, have been proposed at `placement`."""
+        self._note_named(NamedBatch.of_records(self._total, ids, placement), placement.index)
+
+    def _note_named(self, named: Sequence[NamedBatch], index: LogIndex) -> None:
+        self._note(index, *named)
+        self._batches.update((one.message_id, one) for one in named)
+        self._next = named[-1].number + 1
+
+    def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
+        """`window` has been proposed. What the one before has forgotten by then stays forgotten under a wider one."""
+        for batch in (*self._table, *self._batches.values()):
+            if not self._counts(batch, log_tick):
+                self._floor = max(self._floor, batch.number + 1)
+        self._window = window
+        self._note(index, window)
+
+    def applied(self, index: LogIndex) -> None:
+        """The table has been given every entry up to `index`: drop what it knows by itself now."""
+        while self._noted and self._noted[0][0] <= index:
+            _, noted = self._noted.popleft()
+            if isinstance(noted, NamedBatch) and self._batches.get(noted.message_id) is noted:
+                del self._batches[noted.message_id]
+
+    @property
+    def _total(self) -> int:
+        return max(self._table.total, self._next)
+
+    def _note(self, index: LogIndex, *noted: NamedBatch | Window) -> None:
+        assert not self._noted or self._noted[-1][0] < index, "entries are noted in log order"
+        self._noted.extend((index, one) for one in noted)
+
+    def _counts(self, batch: NamedBatch, log_tick: int) -> bool:
+        window = self.window
+        first = max(self._floor, self._total - window.count)
+        return batch.number >= first and log_tick - batch.log_tick < window.age_ms
+
+
+class Overlay:
+    """Both overlays as one, with the contract of ``ProducerOverlay``."""
+
+    def __init__(self, producers: ProducerTable, message_ids: MessageIdTable) -> None:
+        self._producers = ProducerOverlay(producers)
+        self._message_ids = MessageIdOverlay(message_ids)
+
+    @property
+    def window(self) -> Window:
+        """How long message ids will be remembered once everything noted is applied."""
+        return self._message_ids.window
+
+    def decide(self, batch: SentBatch, log_tick: int) -> Decision:
+        """What to do with `batch` in an entry of `log_tick`. Raises as ``producers.decide``."""
+        if batch.message_id:
+            original = self._message_ids.find(batch, log_tick)
+            if original is not None:
+                return Duplicate(original)
+            if not batch.transaction:
+                return APPEND
+        return self._producers.decide(batch, log_tick)
+
+    def note(self, batch: SentBatch, placement: LogPosition) -> None:
+        if batch.message_id:
+            self._message_ids.note(batch, placement)
+        self._producers.note(batch, placement)
+
+    def originals(self, ids: Sequence[str], log_tick: int) -> list[NamedBatch | None]:
+        """For each of `ids` what came first under it, as it counts in an entry of `log_tick`."""
+        return [self._message_ids.original(record_id, log_tick) for record_id in ids]
+
+    def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:
+        self._message_ids.note_records(ids, placement)
+
+    def producer(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
+        """See ``ProducerOverlay.get``."""
+        return self._producers.get(producer_id, log_tick)
+
+    def note_joined(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
+        """See ``ProducerOverlay.note_joined``."""
+        self._producers.note_joined(producer_id, epoch, index, log_tick)
+
+    def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:
+        self._producers.note_end(producer_id, epoch, index, log_tick, number)
+
+    def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
+        self._message_ids.note_window(window, index, log_tick)
+
+    def applied(self, index: LogIndex) -> None:
+        self._producers.applied(index)
+        self._message_ids.applied(index)

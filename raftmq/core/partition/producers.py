@@ -1,0 +1,411 @@
+"""What a partition remembers of its idempotent producers, and what follows from it for the next batch.
+
+Per producer: its epoch, and its last 64 batches. A batch is accepted when its sequence follows the last one's; a batch
+in the window is a duplicate and is answered with where it went the first time::
+
+    sequence      0        10        25            40
+    window        |  batch  |  batch  |    batch    |
+                  ^ 0..9: duplicate of the first    ^ 40: append     41 or more: out of order
+
+Everything here is a pure function of a producer's state, a batch and a log tick. The leader decides when it proposes
+(with the tick that the entry will carry), and every replica asserts the same decision when it applies.
+
+A producer may have a transaction open: see ``transactions``. Its epoch then says which one, so a batch that comes late
+belongs to no later transaction.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from dataclasses import field
+from typing import TYPE_CHECKING, Protocol
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
+from raftmq.errors import FencedProducer, InvalidArgument, NotReady, OutOfOrderSequence, UnknownProducer
+from raftmq.internal.v1 import storage_pb2
+
+if TYPE_CHECKING:
+    from raftmq.core.partition.message_ids import NamedBatch
+
+WINDOW = 64
+"""Batches remembered per producer: more than a client may have in flight, so that any retry finds its original."""
+
+EXPIRY_MS = 24 * 60 * 60 * 1000
+"""A producer is forgotten after so much log time without a batch. Must be later than any client's delivery timeout:
+a batch that is still being retried must find its original."""
+
+
+class SentBatch(Protocol):
+    """What a decision needs of a batch (``CheckedBatch`` has it). It may say who sent it: a producer, by sequence, or
+    any client, by a message id; never both."""
+
+    @property
+    def producer_id(self) -> ProducerId: ...
+    @property
+    def producer_epoch(self) -> int: ...
+    @property
+    def first_sequence(self) -> int: ...
+    @property
+    def message_id(self) -> str: ...
+    @property
+    def count(self) -> int: ...
+    @property
+    def crc(self) -> int: ...
+    @property
+    def transaction(self) -> ProducerId:
+        """The producer whose transaction it belongs to; 0: none's. It need not count sequences."""
+
+
+@frozen
+class LogPosition:
+    """Where the log put a batch, and when."""
+
+    base_offset: Offset
+    index: LogIndex
+    term: Term
+    wall_ms: WallMs
+    log_tick: int
+
+
+@frozen
+class BatchMetadata:
+    """A batch as it is remembered."""
+
+    first_sequence: int
+    count: int
+    crc: int
+    base_offset: Offset
+    log_index: LogIndex
+    wall_ms: WallMs
+    term: Term
+    encoded: bytes = field(repr=False)
+    """This batch as a part of a serialised ProducerRow. Kept because a row holds 64 of them and one is new: parts of a
+    protobuf message may be joined, and joining costs a fraction of serialising."""
+
+    @classmethod
+    def of(cls, batch: SentBatch, placement: LogPosition) -> BatchMetadata:
+        return cls._from_proto(
+            storage_pb2.ProducerBatch(
+                first_sequence=batch.first_sequence,
+                count=batch.count,
+                crc32c=batch.crc,
+                base_offset=placement.base_offset,
+                log_index=placement.index,
+                wall_ms=placement.wall_ms,
+                term=placement.term,
+            )
+        )
+
+    @classmethod
+    def _from_proto(cls, message: storage_pb2.ProducerBatch) -> BatchMetadata:
+        return cls(
+            message.first_sequence,
+            message.count,
+            message.crc32c,
+            Offset(message.base_offset),
+            LogIndex(message.log_index),
+            WallMs(message.wall_ms),
+            Term(message.term),
+            storage_pb2.ProducerRow(batches=[message]).SerializeToString(),
+        )
+
+    @property
+    def next_sequence(self) -> int:
+        return self.first_sequence + self.count
+
+
+@frozen
+class OpenTransaction:
+    """A transaction that has not ended in this partition."""
+
+    first_offset: Offset | None
+    """Of its first record. None: it has only acknowledged messages of queues."""
+
+
+@frozen
+class ProducerState:
+    """One producer. Invariant: the newest of `batches` is the last, and each follows the one before. Only who has taken
+    part in a transaction may have none."""
+
+    epoch: int
+    log_tick: int
+    """Of the last batch."""
+    batches: tuple[BatchMetadata, ...]
+    transaction: OpenTransaction | None = None
+    last_end: int = 0
+    """The number of the last end of a transaction in this epoch; 0: none had one."""
+
+    def encode(self) -> bytes:
+        head = storage_pb2.ProducerRow(epoch=self.epoch, log_tick=self.log_tick, last_end=self.last_end)
+        if self.transaction is not None:
+            head.in_transaction = True
+            if self.transaction.first_offset is not None:
+                head.transaction_first_offset = self.transaction.first_offset
+        return head.SerializeToString() + b"".join([batch.encoded for batch in self.batches])
+
+    @classmethod
+    def decode(cls, row: bytes) -> ProducerState:
+        message = storage_pb2.ProducerRow.FromString(row)
+        batches = tuple(BatchMetadata._from_proto(batch) for batch in message.batches)
+        first = Offset(message.transaction_first_offset) if message.HasField("transaction_first_offset") else None
+        transaction = OpenTransaction(first) if message.in_transaction else None
+        return cls(message.epoch, message.log_tick, batches, transaction, message.last_end)
+
+    @property
+    def next_sequence(self) -> int:
+        """In this epoch."""
+        return self.batches[-1].next_sequence if self.batches else 0
+
+
+@frozen
+class Append:
+    """The batch is new and in order."""
+
+
+@frozen
+class Duplicate:
+    """The batch is in the log already: it is ``original``; or it is older than the window (``is_forgotten``), and lies
+    somewhere before ``original``, the oldest batch there. Either way, a replica that has that entry has the batch."""
+
+    original: BatchMetadata | NamedBatch
+    is_forgotten: bool = False
+
+
+Decision = Append | Duplicate
+APPEND = Append()
+
+
+def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
+    """What to do with `batch` of a producer in `state` (None: not known, or expired).
+
+    Raises FencedProducer, OutOfOrderSequence, UnknownProducer, NotReady while the end of the producer's transaction
+    before is on its way here, or InvalidArgument with the field.
+    """
+    producer_id = batch.producer_id or batch.transaction
+    if producer_id == 0:
+        return APPEND
+    if state is not None:
+        _expect_its_turn(state, batch, producer_id)
+    if batch.producer_id == 0:
+        return APPEND
+    if state is None:
+        if batch.first_sequence != 0:
+            raise UnknownProducer(
+                f"producer {batch.producer_id} is not known here (any more); its sequence would begin at 0, "
+                f"not at {batch.first_sequence}"
+            )
+        return APPEND
+    expected = state.next_sequence if batch.producer_epoch == state.epoch else 0
+    if batch.first_sequence == expected:
+        return APPEND
+    if batch.first_sequence > expected:
+        raise OutOfOrderSequence(
+            f"producer {batch.producer_id} would go on with sequence {expected}, not {batch.first_sequence}",
+            metadata={"expected_sequence": str(expected)},
+        )
+    return _duplicate(state, batch)
+
+
+def _expect_its_turn(state: ProducerState, batch: SentBatch, producer_id: ProducerId) -> None:
+    """Raise what refuses `batch` whatever its sequence is."""
+    if batch.producer_epoch < state.epoch:
+        raise FencedProducer(
+            f"producer {producer_id} has moved on to epoch {state.epoch}, this batch is of {batch.producer_epoch}"
+        )
+    if state.transaction is None:
+        return
+    if not batch.transaction:
+        raise InvalidArgument(f"producer {producer_id} has a transaction open here", field="batch.header.flags")
+    if batch.producer_epoch > state.epoch:
+        raise _not_ended(producer_id)
+
+
+def _not_ended(producer_id: ProducerId) -> NotReady:
+    return NotReady(f"the transaction before of producer {producer_id} has yet to end here", retry_after_ms=5)
+
+
+def advance(state: ProducerState | None, batch: SentBatch, placement: LogPosition) -> ProducerState:
+    """The state after an appended `batch` of an idempotent producer, or of a transaction."""
+    before, last_end = _of_epoch(state, batch.producer_epoch)
+    transaction = None if state is None else state.transaction
+    if batch.transaction and (transaction is None or transaction.first_offset is None):
+        transaction = OpenTransaction(placement.base_offset)
+    if batch.producer_id:
+        before = (*before[-(WINDOW - 1) :], BatchMetadata.of(batch, placement))
+    return ProducerState(batch.producer_epoch, placement.log_tick, before, transaction, last_end)
+
+
+def _of_epoch(state: ProducerState | None, epoch: int) -> tuple[tuple[BatchMetadata, ...], int]:
+    """The batches of a producer, and its last end: they count for one epoch."""
+    return ((), 0) if state is None or state.epoch != epoch else (state.batches, state.last_end)
+
+
+def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log_tick: int) -> ProducerState:
+    """The state after messages of queues were acknowledged in the producer's transaction of `epoch`, which is open from
+    then on. Raises FencedProducer, and NotReady while the end of the one before is on its way here."""
+    if state is not None and epoch < state.epoch:
+        raise FencedProducer(f"producer {producer_id} has moved on to epoch {state.epoch}: the transaction has ended")
+    if state is None or epoch > state.epoch:
+        if state is not None and state.transaction is not None:
+            raise _not_ended(producer_id)
+        return ProducerState(epoch, log_tick, (), OpenTransaction(None))
+    return ProducerState(epoch, log_tick, state.batches, state.transaction or OpenTransaction(None), state.last_end)
+
+
+def ended(state: ProducerState | None, epoch: int, log_tick: int, number: int = 0) -> ProducerState:
+    """The state after the end of the producer's transaction. It is in `epoch` from there on."""
+    batches, last_end = _of_epoch(state, epoch)
+    return ProducerState(epoch, log_tick, batches, None, number or last_end)
+
+
+def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = False, number: int = 0) -> bool:
+    """Whether the transaction whose end leaves its producer in `epoch` has ended in a partition already. Without a
+    transaction of that epoch there is nothing to end; an older one is still open, or what belongs to it may come.
+
+    `is_new_epoch`: it was of an earlier one, so that what is open in this one has begun since. `number`: of an end that
+    keeps the epoch. It is known once it is written, whatever is open: see ``transactions.transaction.End``."""
+    if state is None or state.epoch != epoch:
+        return state is not None and state.epoch > epoch
+    if number:
+        return number <= state.last_end
+    return is_new_epoch or state.transaction is None
+
+
+def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
+    """A batch whose sequence was used before: the same batch again, or an error of the client."""
+    where = "batch.header.first_sequence"
+    if batch.first_sequence + batch.count <= state.batches[0].first_sequence:
+        return Duplicate(state.batches[0], is_forgotten=True)
+    for known in reversed(state.batches):
+        if known.first_sequence == batch.first_sequence:
+            if (known.count, known.crc) == (batch.count, batch.crc):
+                return Duplicate(known)
+            raise InvalidArgument(
+                f"sequence {batch.first_sequence} of producer {batch.producer_id} was another batch before: "
+                f"{known.count} records with CRC-32C {known.crc:#010x}",
+                field=where,
+            )
+    raise InvalidArgument(
+        f"sequences {batch.first_sequence} to {batch.first_sequence + batch.count - 1} of producer "
+        f"{batch.producer_id} overlap batches that were divided differently",
+        field=where,
+    )
+
+
+class ProducerTable:
+    """All producers of a partition, as applied. A producer is forgotten `expiry_ms` of log time after its last batch.
+
+    The number of producers is not capped: forgetting one early would turn its retry into a duplicate. ``len`` is there
+    for a caller that refuses new ones in time.
+    """
+
+    def __init__(self, expiry_ms: int = EXPIRY_MS, rows: Iterable[tuple[ProducerId, ProducerState]] = ()) -> None:
+        assert expiry_ms > 0
+        self.expiry_ms = expiry_ms
+        # Invariant: in order of last use, which is the order of expiry, since log ticks never fall.
+        self._states = dict(sorted(rows, key=lambda row: (row[1].log_tick, row[0])))
+
+    def __len__(self) -> int:
+        return len(self._states)
+
+    def __iter__(self) -> Iterator[tuple[ProducerId, ProducerState]]:
+        """Every producer with its state, by the log tick of its last use."""
+        return iter(self._states.items())
+
+    def is_expired(self, state: ProducerState, log_tick: int) -> bool:
+        """Not while a transaction is open, however long that is: its end needs to know."""
+        return log_tick - state.log_tick >= self.expiry_ms and state.transaction is None
+
+    def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
+        """The state of a producer as it counts at `log_tick`."""
+        state = self._states.get(producer_id)
+        return None if state is None or self.is_expired(state, log_tick) else state
+
+    def decide(self, batch: SentBatch, log_tick: int) -> Decision:
+        """See `decide`. `log_tick` is that of the entry which is to carry the batch."""
+        return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
+
+    def put(self, producer_id: ProducerId, state: ProducerState) -> None:
+        """Set the state of a producer, which thereby is the last one used."""
+        self._states.pop(producer_id, None)
+        self._states[producer_id] = state
+
+    def expire(self, log_tick: int) -> list[ProducerId]:
+        """Forget every producer that no longer counts at `log_tick`; returns them."""
+        expired: list[ProducerId] = []
+        for producer_id, state in self._states.items():
+            if log_tick - state.log_tick < self.expiry_ms:
+                break
+            if state.transaction is None:
+                expired.append(producer_id)
+        for producer_id in expired:
+            del self._states[producer_id]
+        return expired
+
+
+class ProducerOverlay:
+    """The leader's view of who sent what: the applied `table`, and on top of it the leader's own uncommitted batches.
+
+    A leader decides on a batch before the batches ahead of it are committed. The overlay holds what those will make of
+    the table when they are applied, so that decisions come out as if they had been. The caller's contract:
+
+    - ``decide`` only while leading, and only once everything before the own term is applied to `table`.
+    - ``note`` every batch that is proposed, in log order, with the same log tick that it was decided with and that its
+      entry carries: a producer may expire between two ticks.
+    - ``applied`` after the table was given an entry.
+    - Each leadership has an overlay of its own, for what was noted may be overwritten when one ends.
+    """
+
+    def __init__(self, table: ProducerTable) -> None:
+        self._table = table
+        self._states: dict[ProducerId, tuple[LogIndex, ProducerState]] = {}
+        """Each with the entry that has made it so."""
+        self._noted: deque[tuple[LogIndex, ProducerId]] = deque()
+
+    def __len__(self) -> int:
+        """Batches noted and not yet applied."""
+        return len(self._noted)
+
+    def decide(self, batch: SentBatch, log_tick: int) -> Decision:
+        """See ``producers.decide``. `log_tick` is that of the entry which is to carry the batch."""
+        return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
+
+    def note(self, batch: SentBatch, placement: LogPosition) -> None:
+        """`batch` was decided to be appended, and has been proposed at `placement`."""
+        producer_id = batch.producer_id or batch.transaction
+        if producer_id:
+            state = advance(self.get(producer_id, placement.log_tick), batch, placement)
+            self._note(producer_id, state, placement.index)
+
+    def note_joined(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int) -> None:
+        """Entry `index` has been proposed, in which messages are acknowledged in the producer's transaction. It was
+        decided by ``joined`` that they may be."""
+        state = joined(self.get(producer_id, log_tick), producer_id, epoch, log_tick)
+        self._note(producer_id, state, index, shared=True)
+
+    def note_end(self, producer_id: ProducerId, epoch: int, index: LogIndex, log_tick: int, number: int = 0) -> None:
+        """The end of a producer's transaction has been proposed as entry `index`."""
+        self._note(producer_id, ended(self.get(producer_id, log_tick), epoch, log_tick, number), index)
+
+    def _note(self, producer_id: ProducerId, state: ProducerState, index: LogIndex, *, shared: bool = False) -> None:
+        """`shared`: others may have been noted of the same entry."""
+        assert not self._noted or self._noted[-1][0] < index + shared, "entries are noted in log order"
+        self._states[producer_id] = index, state
+        self._noted.append((index, producer_id))
+
+    def applied(self, index: LogIndex) -> None:
+        """The table has been given every entry up to `index`: drop what it knows by itself now."""
+        while self._noted and self._noted[0][0] <= index:
+            _, producer_id = self._noted.popleft()
+            noted = self._states.get(producer_id)
+            if noted is not None and noted[0] <= index:
+                del self._states[producer_id]
+
+    def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
+        """The state of a producer once everything that was proposed is applied, as it counts at `log_tick`."""
+        noted = self._states.get(producer_id)
+        if noted is None:
+            return self._table.get(producer_id, log_tick)
+        return None if self._table.is_expired(noted[1], log_tick) else noted[1]

@@ -1,0 +1,53 @@
+"""What holds for every queue group, whatever has happened to it."""
+
+from __future__ import annotations
+
+from raftmq.core.partition.queues.group import OPEN_STATES, GroupCounts, Now, QueueGroup, RecordState
+from raftmq.core.partition.queues.offset_set import OffsetSet
+
+
+def check_group(group: QueueGroup, now: Now) -> None:
+    """Every record is in exactly one state, all numbers add up, and the index is what follows from the stored state.
+    Raises AssertionError. It looks at every open record: for tests and simulation."""
+    _check_states(group)
+    check_numbers(group)
+    _check_index(group, now)
+
+
+def check_numbers(group: QueueGroup) -> None:
+    """The cheap part of ``check_group``. Raises AssertionError."""
+    counted = GroupCounts.of(group)
+    opened = counted.ready + counted.waiting + counted.leased + counted.delayed + counted.parked
+    assert opened == len(group.open), f"{opened} records are in an open state, {len(group.open)} are open"
+    assert counted.closed + opened == counted.frontier - counted.start, f"the numbers do not add up: {counted}"
+
+
+def _check_states(group: QueueGroup) -> None:
+    states: dict[int, RecordState] = {}
+    for state in OPEN_STATES:
+        for offset in group.offsets_in(state):
+            assert offset not in states, f"offset {offset} is {state.value} and {states[offset].value}"
+            states[offset] = state
+    for offset in group.open:
+        assert group.start <= offset < group.frontier, f"offset {offset} was never enqueued"
+        assert states.pop(offset, None), f"offset {offset} is open and in no state"
+    for offset in group.idle(0, group.expired_below):
+        assert group.records.redrives[offset], f"offset {offset} is too old, and has not expired"
+    assert all(offset in group.parked.offsets for offset in group.parked.routed), "routed, and not parked"
+    assert not states, f"closed records have a state: {sorted(states)[:5]}"
+
+
+def _check_index(group: QueueGroup, now: Now) -> None:
+    """Compare the index with what ``reindex`` finds."""
+    before: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
+    kept = (group.dispatch, group.waiting, group.delayed, group.keys, group.due_ticks, group.due_walls, group.expiries)
+    times = (group.next_tick(), group.next_wall())
+    group.reindex(now)
+    after: list[OffsetSet] = [group.dispatch.ready, group.waiting, group.delayed]
+    times_after = (group.next_tick(), group.next_wall())
+    (
+        group.dispatch, group.waiting, group.delayed, group.keys, group.due_ticks, group.due_walls, group.expiries,
+    ) = kept  # fmt: skip
+    for name, was, found in zip(("ready", "waiting", "delayed"), before, after, strict=True):
+        assert was == found, f"{name} is {list(was)[:9]}, what is stored says {list(found)[:9]}"
+    assert times == times_after, f"the next change is at {times}, what is stored says {times_after}"

@@ -1,0 +1,535 @@
+"""One queue group in one partition: the state of each of its records, and the moves from one state to the next.
+
+    enqueued ────> ready ──grant──> leased ──ack──> closed
+                   ^   ^              |  |
+       due ── delayed  └──release──── ┤  └──park, or too many failures──> parked ──redrive──> ready
+                ^                     |
+                └────────retry────────┘
+
+Every offset in [start, frontier) is in one ``RecordState``; it is *open* unless it is closed. Stored are the open
+offsets, the leases, the parked records, and what is known of single records. Which records are ready, waiting or
+delayed follows from those and from the time (``reindex``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from enum import Enum, IntEnum
+from heapq import merge
+from itertools import takewhile
+from typing import NamedTuple
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import LeaseId
+from raftmq.core.partition.queues.index import Dispatch, KeyQueues, Schedule
+from raftmq.core.partition.queues.leases import Breaker, Lease, Leases, Rate, TokenBucket
+from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
+from raftmq.core.partition.queues.offset_set import OffsetSet, StoredOffsetSet, members
+from raftmq.core.partition.queues.records import SHIFT, WIDTH, Held, Parked, ParkedRecord, ProcessedKeys, Records
+from raftmq.core.partition.queues.settings import Ordering, QueueSettings
+
+
+class QueueCounter(IntEnum):
+    """Positions in ``QueueGroupRow.counters``: never change or reuse one."""
+
+    DELIVERED = 0
+    ACKED = 1
+    RELEASED = 2
+    RETRIED = 3
+    LEASE_EXPIRED = 4
+    """Records whose lease ran out."""
+    PARKED = 5
+    REDRIVEN = 6
+    DROPPED = 7
+    """After too many failures, in a group that drops such records."""
+    EXPIRED = 8
+    """Not leased before their time of expiry: closed, or parked under this name."""
+    CANCELLED = 9
+    SKIPPED = 10
+    """Trimmed from the log before they were leased."""
+    BREAKER_OPENED = 11
+    ROUTED = 12
+    """Copied to the dead-letter topic."""
+    OVERFLOWED = 13
+    """Closed, or parked under this name, because the group was deeper than its limit. Since cluster version 5."""
+    HIDDEN = 14
+    """Offsets since the group's start at which there is no message. Since cluster version 10."""
+    PURGED = 15
+    """Since cluster version 11."""
+
+
+class RecordState(Enum):
+    """The state of a record that the group knows."""
+
+    READY = "ready"
+    WAITING = "waiting"
+    """Behind an earlier record of its key."""
+    DELAYED = "delayed"
+    """Until a time: scheduled, or after a failure."""
+    LEASED = "leased"
+    PARKED = "parked"
+    """Not delivered any more, until it is redriven."""
+    CLOSED = "closed"
+    """Final: acknowledged, dropped, expired, cancelled, purged or skipped."""
+
+
+OPEN_STATES = tuple(state for state in RecordState if state is not RecordState.CLOSED)
+TRANSITIONS: Mapping[RecordState, Sequence[RecordState]] = {
+    RecordState.READY: (RecordState.LEASED, RecordState.WAITING, RecordState.PARKED, RecordState.CLOSED),
+    RecordState.WAITING: (RecordState.READY, RecordState.DELAYED, RecordState.PARKED, RecordState.CLOSED),
+    RecordState.DELAYED: (RecordState.READY, RecordState.WAITING, RecordState.PARKED, RecordState.CLOSED),
+    RecordState.LEASED: (*OPEN_STATES, RecordState.CLOSED),
+    RecordState.PARKED: (RecordState.READY, RecordState.WAITING, RecordState.CLOSED),
+    RecordState.CLOSED: (),
+}
+"""What one op, or time, can make of a record. A ready or delayed record waits again when an earlier one of its key is
+redriven. A seek ends all states: the group begins again."""
+
+
+class Now(NamedTuple):
+    """The stamps of the entry that is being applied."""
+
+    log_tick: int
+    wall_ms: int
+
+
+class QueueGroup:
+    """States and moves. ``ops`` decides which moves an op causes; ``rows`` stores the group."""
+
+    def __init__(self, settings: QueueSettings, start: int, held: Held) -> None:
+        self.settings = settings
+        self.start = start
+        """Where the group's state began."""
+        self.frontier = start
+        """The next offset to be enqueued: the group knows all records before it."""
+        self.closed = 0
+        """Offsets in [start, frontier) that are final."""
+        self.expired_below = 0
+        """Records before this offset are older than the group allows. The log's times never go back, so one number says
+        it of any number of records; the leader, which can read those times, raises it."""
+        self.next_lease = LeaseId(1)
+        self.counters = [0] * len(QueueCounter)
+        self.drain = TokenBucket()
+        self.breaker = Breaker()
+        self.open = StoredOffsetSet()
+        self.records = Records()
+        self.leases = Leases()
+        self.parked = Parked()
+        self.processed = ProcessedKeys()
+        self.held = held
+        self._clear(lane_cursor=0)
+
+    def _clear(self, lane_cursor: int) -> None:
+        """Reset what ``reindex`` finds anew."""
+        self.dispatch = Dispatch(self.settings.is_fair, lane_cursor)
+        self.waiting = OffsetSet()
+        self.delayed = OffsetSet()
+        self.keys = KeyQueues()
+        self.due_ticks = Schedule(lambda offset, at: offset in self.delayed and self.records.due[offset] == 2 * at + 1)
+        self.due_walls = Schedule(lambda offset, at: offset in self.delayed and self.records.due[offset] == 2 * at)
+        self.expiries = Schedule(lambda offset, at: offset in self.open and self.records.expires[offset] == at)
+
+    # -- what can be seen ------------------------------------------------------------------------------------------
+
+    @property
+    def floor(self) -> int:
+        """Everything below is final."""
+        lowest = self.open.lowest()
+        return self.frontier if lowest is None else lowest
+
+    @property
+    def schedules(self) -> tuple[Schedule, Schedule, Schedule]:
+        """All that happens by time alone, except that leases end."""
+        return self.due_ticks, self.due_walls, self.expiries
+
+    @property
+    def ready(self) -> int:
+        """How many records could be leased if there were no drain rate and no circuit breaker."""
+        return len(self.dispatch.ready)
+
+    @property
+    def is_ordered(self) -> bool:
+        return self.settings.ordering is Ordering.KEY
+
+    @property
+    def rate(self) -> Rate:
+        """If the group has a drain rate."""
+        return Rate(self.settings.drain_per_s, self.settings.drain_parts)
+
+    @property
+    def breaker_until(self) -> int:
+        """The log tick until which the breaker is open, or was without a success since; 0: it is closed."""
+        return self.breaker.until if self.settings.breaker_failures else 0
+
+    def offsets_in(self, state: RecordState, first: int = 0) -> Iterator[int]:
+        """Offsets of the records in an open state, from `first` on, ascending."""
+        match state:
+            case RecordState.READY:
+                return self.dispatch.ready.offsets(first)
+            case RecordState.WAITING:
+                return self.waiting.offsets(first)
+            case RecordState.DELAYED:
+                return self.delayed.offsets(first)
+            case RecordState.PARKED:
+                return self.parked.offsets.offsets(first)
+            case RecordState.LEASED:
+                leased = (offset for _, lease in self.leases for offset in lease.open_offsets())
+                return iter(sorted(offset for offset in leased if offset >= first))
+            case RecordState.CLOSED:
+                raise ValueError("closed records are not listed")
+
+    def is_idle(self, offset: int) -> bool:
+        """Ready, waiting or delayed."""
+        return offset in self.dispatch.ready or offset in self.waiting or offset in self.delayed
+
+    def idle(self, first: int, below: int, *, delayed: bool = True) -> Iterator[int]:
+        """Ready, waiting and (`delayed`) delayed records in [first, below), ascending."""
+        places = (self.dispatch.ready, self.waiting, *([self.delayed] if delayed else ()))
+        return takewhile(below.__gt__, merge(*(place.offsets(first) for place in places if place)))
+
+    def parks(self, how: QueueCounter) -> bool:
+        """Whether idle records that are taken from the group in this way are parked, and not closed."""
+        if how is QueueCounter.EXPIRED:
+            return self.settings.parks_expired
+        return how is QueueCounter.OVERFLOWED and self.settings.parks_overflowed
+
+    def set_aside(self) -> Iterator[int]:
+        """Records that are leased, delayed or parked, and not held, ascending. They are found as the open ones in no
+        other state, so that the number of leases costs nothing."""
+        for page in self.open.pages():
+            others = self.dispatch.ready.page(page) | self.waiting.page(page) | self.held.offsets.page(page)
+            yield from members(page, self.open.page(page) & ~others)
+
+    def has_come(self, offset: int, now: Now) -> bool:
+        """Whether the time from which on it may be delivered has come."""
+        due = self.records.due[offset]
+        if due & 1:
+            return self.due_ticks.has_come(due >> 1, offset, now.log_tick)
+        return self.due_walls.has_come(due >> 1, offset, now.wall_ms)
+
+    def has_its_time(self, offset: int, now: Now) -> bool:
+        """It is delayed, or will be once it is the first of its key."""
+        if offset in self.delayed:
+            return True
+        was_delayed = self.records.due[offset] > 0 and offset in self.waiting
+        return was_delayed and not (self.settings.rules and self.has_come(offset, now))
+
+    def waiting_with_time(self, below: int, now: Now) -> Iterator[int]:
+        """Waiting records before an offset, ascending, that will be delayed after that."""
+        for number, page in sorted(self.records.due.pages.items()):
+            first = number << SHIFT
+            if first >= below:
+                return
+            if waiting := self.waiting.part(first, WIDTH):
+                timed = [at for at, due in enumerate(page, first) if due and waiting >> at - first & 1 and at < below]
+                yield from (at for at in timed if self.has_its_time(at, now))
+
+    def grantable(self, log_tick: int, run_max: int = 1) -> int:
+        """How many records a grant at `log_tick` would get at most, of each key up to `run_max`."""
+        settings = self.settings
+        count = self.ready * run_max
+        if count and settings.drain_per_s:
+            count = min(count, self.drain.allowed(self.rate, log_tick))
+        if count and settings.breaker_failures:
+            count = self.breaker.allowed(log_tick, self.leases.outstanding, count)
+        return count
+
+    def grantable_from(self, log_tick: int) -> int | None:
+        """The first log tick, not before this one, at which a grant gets one of the records that are ready now; None:
+        time alone does not bring that about."""
+        settings = self.settings
+        if not self.ready:
+            return None
+        at = log_tick
+        if settings.drain_per_s:
+            at = max(at, self.drain.next_tick(self.rate))
+        if settings.breaker_failures and self.breaker.until:
+            if self.leases.outstanding and log_tick >= self.breaker.until:
+                return None
+            at = max(at, self.breaker.until)
+        return at
+
+    def next_tick(self) -> int | None:
+        """The first log tick at which the state changes by time alone."""
+        return _first(self.leases.next_deadline(), self.due_ticks.next_time())
+
+    def next_wall(self) -> int | None:
+        """The same by wall stamp."""
+        return _first(self.due_walls.next_time(), self.expiries.next_time())
+
+    # -- moves -----------------------------------------------------------------------------------------------------
+
+    def admit(self, offset: int, now: Now) -> None:
+        """A record that is new, or was parked, becomes ready, waiting or delayed."""
+        key = self._key(offset)
+        if key:
+            head = self.keys.head(key)
+            self.keys.add(key, offset)
+            if head is not None and offset < head and head not in self.waiting and self._withdraw(head):
+                self.waiting.add(head)
+        self._place_idle(offset, key, now)
+
+    def give_back(self, offset: int, now: Now) -> None:
+        """A record whose lease was taken from it becomes ready, waiting or delayed."""
+        self._place_idle(offset, self._key(offset), now)
+
+    def lease(self, offset: int) -> None:
+        key = self._key(offset)
+        if key:
+            self.keys.lease(key)
+
+    def unlease(self, offset: int) -> None:
+        key = self._key(offset)
+        if key:
+            self.keys.give_back(key)
+
+    def count_delivery(self, offset: int, lease: Lease) -> None:
+        """A delivery under `lease` has ended without an acknowledgement."""
+        records = self.records
+        before = records.deliveries[offset]
+        if not before:
+            records.set(records.first_delivered, offset, lease.granted_ms)
+        records.set(records.deliveries, offset, before + 1)
+
+    def park(self, offset: int, reason: str, error: str, now: Now) -> None:
+        """Park a record that is in no state any more."""
+        self.parked.add(offset, ParkedRecord(reason, error, now.log_tick, now.wall_ms))  # type: ignore[arg-type]
+        self.counters[QueueCounter.PARKED] += 1
+        if key := self._leave_key_queue(offset):
+            self._promote(key, now)
+
+    def close(self, offset: int, how: QueueCounter, now: Now) -> None:
+        """Close a record that is in no state any more."""
+        key = self._key(offset)
+        self._close(offset, how, key)
+        if key:
+            self._promote(key, now)
+
+    def close_idle(self, offset: int, how: QueueCounter, now: Now) -> bool:
+        """As ``lose``, if the record is idle. Returns whether it was."""
+        if not self._withdraw(offset):
+            return False
+        self.lose(offset, how, now)
+        return True
+
+    def lose(self, offset: int, how: QueueCounter, now: Now) -> None:
+        """No worker is to get a record that is in no state any more: close it, or park it where the group ``parks``."""
+        if self.parks(how):
+            self.counters[how] += 1
+            self.park(offset, how.name, "", now)
+        else:
+            self.close(offset, how, now)
+
+    def close_all_idle(self, offsets: Sequence[int], how: QueueCounter, now: Now) -> None:
+        """As ``lose``, for records that are idle, ascending; there may be very many."""
+        self.dispatch.discard_sorted(offsets, self.records)
+        for place in (self.waiting, self.delayed):
+            if place:
+                place.discard_sorted(offsets)
+        if self.parks(how):
+            for offset in offsets:
+                self.lose(offset, how, now)
+            return
+        keys = dict.fromkeys(
+            [key for offset in offsets if (key := self._leave_key_queue(offset))] if self.is_ordered else ()
+        )
+        self.close_many(offsets, how)
+        for key in keys:
+            self._promote(key, now)
+
+    def close_ready(self, below: int, how: QueueCounter) -> int:
+        """Close ready records before an offset, except those that are held. Returns how many. Only for groups without
+        order, lanes and priorities: it goes by pages, because there may be many millions."""
+        assert not self.is_ordered
+        assert not self.dispatch.has_lanes
+        ready, closed = self.dispatch.ready, 0
+        for page in ready.pages():
+            before = (1 << max(0, min(PAGE, below - page * PAGE))) - 1
+            if bits := ready.page(page) & before & ~self.held.offsets.page(page):
+                closed += ready.discard_page(page, bits)
+                self.open.discard_page(page, bits)
+                for part in range(page * PAGE >> SHIFT, (page + 1) * PAGE >> SHIFT) if self.records else ():
+                    self._drop_page(part)
+        self.closed += closed
+        self.counters[how] += closed
+        return closed
+
+    def close_parked(self, offset: int, how: QueueCounter) -> None:
+        """Close a parked record, which is not in the queue of its key."""
+        self.parked.remove(offset)
+        self._close(offset, how, 0)
+
+    def close_many(self, offsets: Sequence[int], how: QueueCounter) -> None:
+        """Close `offsets`, ascending, which are in no state any more, nor in the queue of a key."""
+        closed = self.open.discard_sorted(offsets)
+        assert closed == len(offsets), "only open records are closed"
+        self.closed += closed
+        self.counters[how] += closed
+        if self.held.records:
+            self.held.closed.update(offset for offset in offsets if offset in self.held)
+        if self.records:
+            for page in sorted({offset >> SHIFT for offset in offsets}):
+                self._drop_page(page)
+
+    def pass_time(self, now: Now, most: int) -> int:
+        """Let up to `most` delayed records become ready, or idle ones expire, whose time has come. Returns how many.
+        Leases: see ``ops.expire``."""
+
+        def expire(offset: int) -> None:
+            self.close_idle(offset, QueueCounter.EXPIRED, now)  # a leased one expires when its lease has ended
+
+        count = self.due_ticks.pass_time(now.log_tick, most, self._ready)
+        count += self.due_walls.pass_time(now.wall_ms, most - count, self._ready)
+        return count + self.expiries.pass_time(now.wall_ms, most - count, expire)
+
+    def reindex(self, now: Now) -> None:
+        """Find anew which records are ready, waiting and delayed."""
+        late = [schedule.late for schedule in self.schedules]
+        self._clear(self.dispatch.cursor)
+        for schedule, moment in zip(self.schedules, late, strict=True):
+            schedule.late = moment
+        leased = OffsetSet()
+        for _, lease in self.leases:
+            for offset in lease.open_offsets():
+                leased.add(offset)
+                if key := self._key(offset):
+                    self.keys.lease(key)
+        plain = not self.records and not self.settings.is_fair
+        parked = self.parked.offsets
+        idle = OffsetSet()
+        for page in self.open.pages():
+            idle.set_page(page, self.open.page(page) & ~leased.page(page) & ~parked.page(page))
+        if plain:
+            self.dispatch.ready = idle
+            return
+        for offset in leased:
+            if key := self._key(offset):
+                self.keys.add(key, offset)
+        keyed: list[int] = []
+        for offset in idle:
+            if key := self._key(offset):
+                self.keys.add(key, offset)
+                self.waiting.add(offset)
+                keyed.append(key)
+            else:
+                self._offer(offset, now)
+        for offset in self.open if self.records.expires.pages else ():
+            if not self.expiries.has_come(self.records.expires[offset], offset, now.wall_ms):
+                self.expiries.add(self.records.expires[offset], offset)
+        for key in keyed:
+            self._promote(key, now)
+
+    # -- within ----------------------------------------------------------------------------------------------------
+
+    def _key(self, offset: int) -> int:
+        return self.records.keys[offset] if self.is_ordered else 0
+
+    def _place_idle(self, offset: int, key: int, now: Now) -> None:
+        expires = self.records.expires[offset]
+        if 0 < expires <= now.wall_ms or (offset < self.expired_below and not self.records.redrives[offset]):
+            self.lose(offset, QueueCounter.EXPIRED, now)
+        elif key:
+            self.waiting.add(offset)
+            self._promote(key, now)
+        else:
+            self._offer(offset, now)
+
+    def _promote(self, key: int, now: Now) -> None:
+        """Let the first record of a key become ready or delayed, if none of the key is leased."""
+        if key not in self.keys.leased:
+            head = self.keys.head(key)
+            if head is not None and self.waiting.discard(head):
+                self._offer(head, now)
+
+    def _offer(self, offset: int, now: Now) -> None:
+        """A record that waits for no other becomes ready or delayed."""
+        if self.has_come(offset, now):
+            self.dispatch.add(offset, self.records.priorities[offset], self.records.lanes[offset])
+        else:
+            self.delayed.add(offset)
+            due = self.records.due[offset]
+            (self.due_ticks if due & 1 else self.due_walls).add(due >> 1, offset)
+
+    def _ready(self, offset: int) -> None:
+        self.delayed.discard(offset)
+        self.dispatch.add(offset, self.records.priorities[offset], self.records.lanes[offset])
+
+    def _withdraw(self, offset: int) -> bool:
+        """Take a record out of its state if it is idle. Returns whether it was."""
+        if self.waiting.discard(offset) or self.delayed.discard(offset):
+            return True
+        return self.dispatch.discard(offset, self.records.priorities[offset], self.records.lanes[offset])
+
+    def _leave_key_queue(self, offset: int) -> int:
+        """Take a record out of the queue of its key. Returns the key; 0: it has none."""
+        if key := self._key(offset):
+            self.keys.remove(key, offset)
+        return key
+
+    def _close(self, offset: int, how: QueueCounter, key: int) -> None:
+        self.open.discard(offset)
+        self.closed += 1
+        self.counters[how] += 1
+        if key:
+            self.keys.remove(key, offset)
+        if offset in self.held:
+            self.held.closed.add(offset)
+        self._drop_page(offset >> SHIFT)
+
+    def _drop_page(self, page: int) -> None:
+        if not self.open.part(page << SHIFT, WIDTH):
+            self.records.drop(page)
+            for schedule in self.schedules:
+                schedule.forget(page)
+
+
+def _first(one: int | None, other: int | None) -> int | None:
+    if one is None or other is None:
+        return one if other is None else other
+    return min(one, other)
+
+
+# -- counts ------------------------------------------------------------------------------------------------------------
+
+
+@frozen
+class GroupCounts:
+    """How many records of a group are in which state; together they are `frontier` - `start`."""
+
+    start: int
+    frontier: int
+    floor: int
+    """Everything below is final."""
+    closed: int
+    ready: int
+    waiting: int
+    """Behind an earlier record of their key."""
+    leased: int
+    delayed: int
+    parked: int
+    routed: int
+    """Parked, and copied to the dead-letter topic."""
+    leases: int
+    counters: dict[QueueCounter, int]
+
+    @property
+    def done(self) -> int:
+        """Messages that are final."""
+        return self.closed - self.counters[QueueCounter.HIDDEN]
+
+    @classmethod
+    def of(cls, group: QueueGroup) -> GroupCounts:
+        return cls(
+            group.start,
+            group.frontier,
+            group.floor,
+            group.closed,
+            group.ready,
+            len(group.waiting),
+            group.leases.outstanding,
+            len(group.delayed),
+            len(group.parked.offsets),
+            len(group.parked.routed),
+            len(group.leases),
+            {counter: group.counters[counter] for counter in QueueCounter},
+        )

@@ -1,0 +1,341 @@
+"""What follows from the stored state of a group and from the time; it is found anew when a replica starts.
+
+Order of delivery: the highest priority first; of those, lanes in turn; of a lane, the lowest offset. Lanes are served
+in the order of their hashes, from the one after the last that was served and around. So what comes next follows from
+the set of ready records and one number, and a lane that has just come gets no more than its turn. Records of priority 0
+in a group without lanes, which is nearly all there are, are in ``Dispatch.ready`` and nowhere else.
+
+Most keys and lanes have one offset, which is stored without a list. A list of a million may lose and get back any of
+its offsets without the others being moved.
+
+Times: each page of records has a heap of its own, which goes with the page: one record that stays would otherwise keep
+the times of all that are final before theirs has come.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from heapq import heappop, heappush
+from itertools import islice
+from typing import NamedTuple
+
+from raftmq.core.partition.queues.offset_set import OffsetSet
+from raftmq.core.partition.queues.records import SHIFT, WIDTH, Records
+
+# -- records of one key or lane ----------------------------------------------------------------------------------------
+
+
+COMPACT = 64
+"""Places of offsets that are gone are given back once there are so many, and as many as others."""
+
+
+class Line:
+    """Ascending offsets: two or more at first."""
+
+    __slots__ = ("_entries", "_first", "_gone")
+
+    def __init__(self, *offsets: int) -> None:
+        self._entries = array("Q", [2 * offset for offset in sorted(offsets)])
+        """Twice each offset; and one more where it is gone, so that it keeps its place."""
+        self._first = 0
+        """Where the lowest offset stands. What is before means nothing."""
+        self._gone = 0
+        """Behind that."""
+
+    def __len__(self) -> int:
+        return len(self._entries) - self._first - self._gone
+
+    @property
+    def lowest(self) -> int:
+        return self._entries[self._first] // 2
+
+    def __iter__(self) -> Iterator[int]:
+        entries = self._entries
+        return (entries[at] // 2 for at in range(self._first, len(entries)) if not entries[at] & 1)
+
+    def add(self, offset: int) -> None:
+        entries, entry = self._entries, 2 * offset
+        if entry > entries[-1]:
+            entries.append(entry)
+            return
+        at = bisect_left(entries, entry, self._first)
+        if entries[at] == entry + 1:
+            entries[at] = entry
+            self._gone -= 1
+            return
+        # What comes back was among the first, mostly: those before it move, not those behind it.
+        if not self._first:
+            self._first = 1 + len(entries) // 8
+            entries[0:0] = array("Q", bytes(8 * self._first))
+            at += self._first
+        entries[self._first - 1 : at - 1] = entries[self._first : at]
+        entries[at - 1] = entry
+        self._first -= 1
+
+    def remove(self, offset: int) -> bool:
+        """Returns whether others are left."""
+        entries, first = self._entries, self._first
+        if entries[first] == 2 * offset:
+            first += 1
+            while self._gone and entries[first] & 1:
+                first += 1
+                self._gone -= 1
+            self._first = first
+        else:
+            at = bisect_left(entries, 2 * offset, first, len(entries) - 1)
+            assert entries[at] == 2 * offset, f"offset {offset} is not in its line"
+            entries[at] += 1
+            self._gone += 1
+        gone = first + self._gone
+        left = len(entries) - gone
+        if COMPACT <= gone >= left:
+            self._entries = array("Q", [entry for entry in entries[first:] if not entry & 1])
+            self._first = self._gone = 0
+        return left > 0
+
+
+class OffsetsByHash:
+    """By number. One without offsets takes no room."""
+
+    def __init__(self) -> None:
+        self._lines: dict[int, int | Line] = {}
+
+    def __len__(self) -> int:
+        return len(self._lines)
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._lines
+
+    def head(self, number: int) -> int | None:
+        line = self._lines.get(number)
+        return line.lowest if isinstance(line, Line) else line
+
+    def add(self, number: int, offset: int) -> None:
+        """`offset` is there, and was not."""
+        line = self._lines.get(number)
+        if line is None:
+            self._lines[number] = offset
+        elif isinstance(line, Line):
+            line.add(offset)
+        else:
+            self._lines[number] = Line(line, offset)
+
+    def remove(self, number: int, offset: int) -> None:
+        """`offset` was there, and is not any more."""
+        line = self._lines[number]
+        if isinstance(line, Line):
+            if not line.remove(offset):
+                del self._lines[number]
+        else:
+            assert line == offset, f"offset {offset} is not in its line"
+            del self._lines[number]
+
+
+class KeyQueues(OffsetsByHash):
+    """Who waits for whom in a group that is ordered by key: its open records, but for parked ones, whose key goes on
+    without them. Only the first of a key may be handed out, and only while no other record of it is leased."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.leased: dict[int, int] = {}
+        """How many records of a key are leased: more than one only if they were leased before the group was ordered."""
+
+    def behind_head(self, key: int) -> Iterator[int]:
+        """The records of a key but the first, ascending."""
+        line = self._lines.get(key)
+        return islice(line, 1, None) if isinstance(line, Line) else iter(())
+
+    def lease(self, key: int) -> None:
+        self.leased[key] = self.leased.get(key, 0) + 1
+
+    def give_back(self, key: int) -> None:
+        """It is settled, or its lease has ended."""
+        left = self.leased[key] - 1
+        if left:
+            self.leased[key] = left
+        else:
+            del self.leased[key]
+
+
+# -- ready records -----------------------------------------------------------------------------------------------------
+
+
+class _Lanes(OffsetsByHash):
+    """Ready records of one priority, by lane."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._order: list[int] = []
+        """Lanes, ascending; some of them may be empty by now."""
+
+    def add(self, number: int, offset: int) -> None:
+        if number not in self:
+            at = bisect_left(self._order, number)
+            if self._order[at : at + 1] != [number]:
+                self._order.insert(at, number)
+        super().add(number, offset)
+
+    def remove(self, number: int, offset: int) -> None:
+        super().remove(number, offset)
+        if len(self._order) > 2 * len(self) + COMPACT:
+            self._order = [lane for lane in self._order if lane in self]
+
+    def take(self, cursor: int) -> tuple[int, int]:
+        """(lane, offset) of the next one after the lane `cursor`, which is taken out. There has to be one."""
+        at = bisect_right(self._order, cursor)
+        while True:
+            lane = self._order[at if at < len(self._order) else 0]
+            offset = self.head(lane)
+            if offset is not None:
+                self.remove(lane, offset)
+                return lane, offset
+            at = at + 1 if at < len(self._order) else 1
+
+
+class Dispatch:
+    """The ready records of a group."""
+
+    def __init__(self, is_fair: bool, cursor: int = 0) -> None:
+        self.is_fair = is_fair
+        self.cursor = cursor
+        """The lane that was served last."""
+        self.ready = OffsetSet()
+        self._lanes: dict[int, _Lanes] = {}
+        """By priority."""
+
+    @property
+    def has_lanes(self) -> bool:
+        """Some records may be in other places than ``ready``."""
+        return bool(self._lanes)
+
+    def add(self, offset: int, priority: int, lane: int) -> None:
+        self.ready.add(offset)
+        if self.is_fair or priority:
+            self._lanes.setdefault(priority, _Lanes()).add(lane if self.is_fair else 0, offset)
+
+    def discard(self, offset: int, priority: int, lane: int) -> bool:
+        """A record is not ready. Returns whether it was."""
+        was_ready = self.ready.discard(offset)
+        if was_ready and (self.is_fair or priority):
+            self._lanes[priority].remove(lane if self.is_fair else 0, offset)
+        return was_ready
+
+    def discard_sorted(self, offsets: Sequence[int], records: Records) -> None:
+        """None of `offsets`, which ascend, is ready."""
+        if self._lanes:
+            for offset in offsets:
+                self.discard(offset, records.priorities[offset], records.lanes[offset])
+        else:
+            self.ready.discard_sorted(offsets)
+
+    def add_range(self, first: int, after: int) -> None:
+        """Records without priority are ready, in a group without lanes."""
+        assert not self.is_fair
+        self.ready.add_range(first, after)
+
+    def take(self, most: int) -> array[int]:
+        """Take out up to `most` records, in the order in which they are to be delivered."""
+        taken = array("Q")
+        for priority in sorted(self._lanes, reverse=True):
+            lanes = self._lanes[priority]
+            while lanes and len(taken) < most:
+                lane, offset = lanes.take(self.cursor)
+                if self.is_fair:
+                    self.cursor = lane
+                self.ready.discard(offset)
+                taken.append(offset)
+            if not lanes:
+                del self._lanes[priority]
+        if not self.is_fair and len(taken) < most:
+            taken.extend(self.ready.take_lowest(most - len(taken)))
+        return taken
+
+
+# -- times -------------------------------------------------------------------------------------------------------------
+
+
+class Moment(NamedTuple):
+    time: int
+    offset: int
+
+
+class Schedule:
+    """``holds(offset, time)``: whether it is still to happen then. What is not is passed over at its time."""
+
+    def __init__(self, holds: Callable[[int, int], bool]) -> None:
+        self.late: Moment | None = None
+        """The first that is still to happen although its time has come, as of the last time that some did; None: there
+        was none."""
+        self._holds = holds
+        self._pages: dict[int, list[int]] = {}
+        """Heaps of times and places in the page, packed into one number each."""
+        self._first: list[Moment] = []
+        """A heap of what is first in each page, and of what was."""
+
+    def add(self, time: int, offset: int) -> None:
+        page = self._pages.setdefault(offset >> SHIFT, [])
+        heappush(page, _packed(time, offset))
+        if page[0] == _packed(time, offset):
+            self._note_first(offset >> SHIFT)
+
+    def forget(self, page: int) -> None:
+        """Nothing happens to any record of a page."""
+        self._pages.pop(page, None)
+
+    def next(self) -> Moment | None:
+        while self._first:
+            moment = self._first[0]
+            page = self._pages.get(moment.offset >> SHIFT)
+            if page and page[0] == _packed(*moment):
+                if self._holds(moment.offset, moment.time):
+                    return moment
+                self._pop()
+            else:
+                heappop(self._first)
+        return None
+
+    def next_time(self) -> int | None:
+        """And when. Where something was late, ask again what is: for that its time is enough."""
+        moment = self.late or self.next()
+        return None if moment is None else moment.time
+
+    def pass_time(self, now: int, most: int, happens: Callable[[int], object]) -> int:
+        """Call ``happens`` with each offset whose time has come, `most` of them. Returns how many there were."""
+        count = 0
+        while (moment := self.next()) is not None and moment.time <= now:
+            if count == most:
+                self.late = moment
+                return count
+            self._pop()
+            happens(moment.offset)
+            count += 1
+        self.late = None
+        return count
+
+    def has_come(self, time: int, offset: int, now: int) -> bool:
+        """Whether what was to happen then has happened."""
+        return time <= now and (self.late is None or (time, offset) < self.late)
+
+    def _pop(self) -> None:
+        number = heappop(self._first).offset >> SHIFT
+        heappop(self._pages[number])
+        if self._pages[number]:
+            self._note_first(number)
+        else:
+            del self._pages[number]
+
+    def _note_first(self, number: int) -> None:
+        """Something else is first in a page."""
+        heappush(self._first, _unpacked(number, self._pages[number][0]))
+        if len(self._first) > 2 * len(self._pages) + WIDTH:
+            self._first = sorted(_unpacked(number, page[0]) for number, page in self._pages.items())
+
+
+def _packed(time: int, offset: int) -> int:
+    return time << SHIFT | offset & WIDTH - 1
+
+
+def _unpacked(page: int, packed: int) -> Moment:
+    return Moment(packed >> SHIFT, page << SHIFT | packed & WIDTH - 1)

@@ -1,0 +1,396 @@
+"""Leases: which worker has which records until when, and how they were settled; and what limits the number of leases.
+
+One lease is one grant. Its state is a few masks with a bit for each of its records, so that settling all of a hundred
+records takes a few operations.
+
+A settled lease is kept until its deadline, or until there are SETTLED_MAX: a worker that did not get the answer settles
+again, and is told DUPLICATE instead of LEASE_EXPIRED.
+
+Records that a transaction is to decide on move into a lease of their own, which belongs to its producer and has no
+deadline. The lease that they were in remembers them as settled.
+
+A record that gets a deadline of its own moves into a lease of its own, too. Its token still names the lease that
+granted it, the *origin*, and is the only one that it has: no op can name the new lease.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Collection, Iterator
+from heapq import heappop, heappush
+from typing import NamedTuple
+
+from raftmq.common.ids import LeaseId, ProducerId
+from raftmq.core.partition.queues.commands import SECRET_BYTES, SettleKind
+from raftmq.internal.v1 import queues_pb2
+
+NOBODY = ProducerId(0)
+RESERVED = 0
+"""How a record is settled whose fate is that of a transaction; the others are by ``SettleKind``."""
+SETTLED_MAX = 4096
+"""Settled leases that are kept, the newest. Never change it: all replicas must forget the same."""
+
+
+class Lease:
+    """Invariant: `outstanding` and the masks in `settled` are disjoint."""
+
+    __slots__ = (
+        "deadline",
+        "granted_ms",
+        "offsets",
+        "origin",
+        "outstanding",
+        "producer_id",
+        "secret",
+        "settled",
+        "worker",
+    )
+
+    def __init__(
+        self, worker: str, secret: bytes, deadline: int, offsets: array[int], producer_id: ProducerId = NOBODY
+    ) -> None:
+        self.worker = worker
+        self.secret = secret
+        self.deadline = deadline
+        """Log tick at which the lease ends; 0 if a transaction ends it: then nobody can settle or extend it."""
+        self.producer_id = producer_id
+        """Whose transaction ends it; NOBODY: it is a worker's."""
+        self.origin = LeaseId(0)
+        """The lease that its one record has moved out of; 0: none."""
+        self.granted_ms = 0
+        """Wall stamp of the entry that delivered its records; 0: the group's rules do not keep it."""
+        self.offsets = offsets
+        """Ascending."""
+        self.outstanding = (1 << len(offsets)) - 1
+        """Mask of the positions that are not settled."""
+        self.settled: dict[int, int] | None = None
+        """Masks of positions by ``SettleKind``, or RESERVED. None: nothing is settled; it takes less memory than a
+        dict."""
+
+    def part(self, deadline: int, offsets: array[int], producer_id: ProducerId = NOBODY) -> Lease:
+        """A lease for those of its records that move out of it."""
+        part = Lease(self.worker, self.secret, deadline, offsets, producer_id)
+        part.granted_ms = self.granted_ms
+        return part
+
+    def position(self, offset: int) -> int | None:
+        """Of an offset, if the lease has it."""
+        at = bisect_left(self.offsets, offset)
+        return at if at < len(self.offsets) and self.offsets[at] == offset else None
+
+    def outstanding_mask(self, offsets: array[int]) -> int:
+        """The positions of `offsets`, which ascend; 0 unless each is outstanding, and there once."""
+        first = bisect_left(self.offsets, offsets[0]) if offsets else 0
+        if self.offsets[first : first + len(offsets)] == offsets:
+            mask = (1 << len(offsets)) - 1 << first
+        else:
+            mask = sum(1 << position for position in set(map(self.position, offsets)) if position is not None)
+        return mask if (mask & self.outstanding).bit_count() == len(offsets) else 0
+
+    def settle(self, mask: int, kind: int | None) -> None:
+        """Settle the positions in `mask`, which are outstanding. `kind` None: they have moved, and are forgotten."""
+        self.outstanding &= ~mask
+        if kind is None:
+            return
+        if self.settled is None:
+            self.settled = {}
+        self.settled[kind] = self.settled.get(kind, 0) | mask
+
+    def is_settled(self, position: int, kind: int) -> bool:
+        return bool((self.settled or {}).get(kind, 0) >> position & 1)
+
+    def open_offsets(self) -> list[int]:
+        """Offsets that are not settled, ascending."""
+        mask = self.outstanding
+        if mask == (1 << len(self.offsets)) - 1:
+            return self.offsets.tolist()
+        return [offset for position, offset in enumerate(self.offsets) if mask >> position & 1]
+
+    def encode(self) -> bytes:
+        """A serialised QueueLeaseRow; the lease's number is its key."""
+        settled = (self.settled or {}).get
+        return queues_pb2.QueueLeaseRow(
+            worker=self.worker,
+            secret=self.secret,
+            deadline=self.deadline,
+            offsets=self.offsets,
+            outstanding=to_bytes(self.outstanding),
+            acked=to_bytes(settled(SettleKind.ACK, 0)),
+            released=to_bytes(settled(SettleKind.RELEASE, 0)),
+            retried=to_bytes(settled(SettleKind.RETRY, 0)),
+            parked=to_bytes(settled(SettleKind.PARK, 0)),
+            reserved=to_bytes(settled(RESERVED, 0)),
+            producer_id=self.producer_id,
+            origin=self.origin,
+            granted_ms=self.granted_ms,
+        ).SerializeToString()
+
+    @classmethod
+    def decode(cls, value: bytes) -> Lease:
+        """Raises ValueError, DecodeError."""
+        row = queues_pb2.QueueLeaseRow.FromString(value)
+        lease = cls(row.worker, row.secret, row.deadline, array("Q", row.offsets), ProducerId(row.producer_id))
+        lease.origin, lease.granted_ms = LeaseId(row.origin), row.granted_ms
+        lease.outstanding = int.from_bytes(row.outstanding, "little")
+        stored = {
+            SettleKind.ACK: row.acked, SettleKind.RELEASE: row.released,
+            SettleKind.RETRY: row.retried, SettleKind.PARK: row.parked, RESERVED: row.reserved,
+        }  # fmt: skip
+        lease.settled = {kind: int.from_bytes(mask, "little") for kind, mask in stored.items() if mask} or None
+        masks = [lease.outstanding, *(lease.settled or {}).values()]
+        if max(masks) >> len(lease.offsets) or list(lease.offsets) != sorted(set(lease.offsets)):
+            raise ValueError("a lease whose records cannot be told apart")
+        if lease.origin and len(lease.offsets) != 1:
+            raise ValueError(f"{len(lease.offsets)} records with a deadline of their own in one lease")
+        if len(lease.secret) != SECRET_BYTES:
+            raise ValueError(f"a lease with a secret of {len(lease.secret)} bytes")
+        return lease
+
+
+class Leases:
+    """The leases of a group, by number."""
+
+    def __init__(self) -> None:
+        self._leases: dict[LeaseId, Lease] = {}
+        self._workers: dict[str, str] = {}
+        """Each name is in memory once, however many leases it has."""
+        # Heaps. Outdated items are skipped when they come to the top.
+        self._ends: list[tuple[int, LeaseId]] = []
+        """(deadline, number) of every lease."""
+        self._due: list[tuple[int, LeaseId]] = []
+        """The same of those with outstanding records."""
+        self._settled: list[LeaseId] = []
+        self._settled_count = 0
+        self.outstanding = 0
+        """Records that are leased."""
+        self.holders = Counter[str]()
+        """How many leases with such records each worker has; none has 0."""
+        self.moved: dict[LeaseId, dict[int, LeaseId]] = {}
+        """Leases of records with a deadline of their own, by origin and offset."""
+        self._reserved: dict[ProducerId, dict[LeaseId, Lease]] = {}
+        """Leases that end with a producer's transaction."""
+        self.reserved_records = Counter[ProducerId]()
+        """How many records are in these."""
+        self.changed: set[LeaseId] = set()
+
+    def __len__(self) -> int:
+        return len(self._leases)
+
+    def __iter__(self) -> Iterator[tuple[LeaseId, Lease]]:
+        """By number."""
+        return iter(sorted(self._leases.items(), key=lambda item: item[0]))
+
+    def get(self, lease_id: LeaseId) -> Lease | None:
+        return self._leases.get(lease_id)
+
+    def named(self, lease_id: LeaseId, secret: bytes, log_tick: int) -> Lease | None:
+        """The lease that a token names. None: it has ended, though its records may not be ready again yet."""
+        lease = self._leases.get(lease_id)
+        return None if lease is None or lease.origin or lease.secret != secret or lease.deadline <= log_tick else lease
+
+    def holding(self, lease_id: LeaseId, secret: bytes, offset: int, log_tick: int) -> tuple[LeaseId, Lease | None]:
+        """As ``named``, but the lease that the record of the token has moved into, if it has; with its number."""
+        own_id = self.moved.get(lease_id, {}).get(offset)
+        if own_id is None:
+            return lease_id, self.named(lease_id, secret, log_tick)
+        own = self._leases[own_id]
+        return own_id, own if own.secret == secret and own.deadline > log_tick else None
+
+    def add(self, lease_id: LeaseId, lease: Lease) -> None:
+        lease.worker = self._workers.setdefault(lease.worker, lease.worker)
+        self._leases[lease_id] = lease
+        self.outstanding += lease.outstanding.bit_count()
+        if lease.origin:
+            self.moved.setdefault(lease.origin, {})[lease.offsets[0]] = lease_id
+        if lease.producer_id:
+            self._reserved.setdefault(lease.producer_id, {})[lease_id] = lease
+            self.reserved_records[lease.producer_id] += len(lease.offsets)
+        else:
+            self._push(lease_id, lease)
+        if lease.outstanding == 0:
+            self._note_settled(lease_id)
+        else:
+            self.holders[lease.worker] += 1
+        self.changed.add(lease_id)
+
+    def settle(self, lease_id: LeaseId, lease: Lease, mask: int, kind: int | None) -> None:
+        """Settle the positions in `mask`, which are outstanding. Forgets the oldest of too many settled leases."""
+        lease.settle(mask, kind)
+        self.outstanding -= mask.bit_count()
+        self.changed.add(lease_id)
+        if lease.outstanding == 0:
+            self._let_go(lease)
+            self._note_settled(lease_id)
+
+    def extend(self, lease_id: LeaseId, lease: Lease, deadline: int) -> None:
+        lease.deadline = deadline
+        self._push(lease_id, lease)
+        self.changed.add(lease_id)
+
+    def next_deadline(self) -> int | None:
+        """The first log tick at which a lease with outstanding records ends."""
+        while self._due:
+            deadline, lease_id = self._due[0]
+            lease = self._leases.get(lease_id)
+            if lease is not None and lease.deadline == deadline and lease.outstanding:
+                return deadline
+            heappop(self._due)
+        return None
+
+    def expire(self, log_tick: int, most: int) -> list[Lease]:
+        """Remove leases that have ended at `log_tick`, until they have `most` outstanding records. Returns them by
+        deadline and number."""
+        over: list[Lease] = []
+        while most > 0 and self._ends and self._ends[0][0] <= log_tick:
+            deadline, lease_id = heappop(self._ends)
+            lease = self._leases.get(lease_id)
+            if lease is None or lease.deadline != deadline:
+                continue
+            self._forget(lease_id, lease)
+            over.append(lease)
+            most -= max(1, lease.outstanding.bit_count())
+        return over
+
+    def reserved(self, producer_id: ProducerId) -> Collection[Lease]:
+        """Those that end with this producer's transaction."""
+        return self._reserved.get(producer_id, {}).values()
+
+    def end_reserved(self, producer_id: ProducerId) -> list[Lease]:
+        """Remove them. Returns them by number."""
+        over = sorted(self._reserved.pop(producer_id, {}).items(), key=lambda item: item[0])
+        del self.reserved_records[producer_id]
+        for lease_id, lease in over:
+            self._forget(lease_id, lease)
+        return [lease for _, lease in over]
+
+    def _push(self, lease_id: LeaseId, lease: Lease) -> None:
+        end = (lease.deadline, lease_id)
+        heappush(self._ends, end)
+        heappush(self._due, end)
+
+    def _note_settled(self, lease_id: LeaseId) -> None:
+        self._settled_count += 1
+        heappush(self._settled, lease_id)
+        while self._settled_count > SETTLED_MAX:
+            oldest = heappop(self._settled)
+            lease = self._leases.get(oldest)
+            if lease is not None:
+                self._forget(oldest, lease)
+        if len(self._settled) > 2 * SETTLED_MAX:
+            self._settled = [lease_id for lease_id in sorted(self._settled) if lease_id in self._leases]
+
+    def _forget(self, lease_id: LeaseId, lease: Lease) -> None:
+        del self._leases[lease_id]
+        if lease.origin:
+            del self.moved[lease.origin][lease.offsets[0]]
+            if not self.moved[lease.origin]:
+                del self.moved[lease.origin]
+        self.outstanding -= lease.outstanding.bit_count()
+        if lease.outstanding:
+            self._let_go(lease)
+        else:
+            self._settled_count -= 1
+        self.changed.add(lease_id)
+        if len(self._ends) > 2 * len(self._leases) + SETTLED_MAX:
+            self._ends = sorted(end for end in self._ends if self._is_true(end))
+            self._due = sorted(end for end in self._due if self._is_true(end))
+        if len(self._workers) > 2 * len(self._leases) + SETTLED_MAX:
+            self._workers = {lease.worker: lease.worker for lease in self._leases.values()}
+
+    def _let_go(self, lease: Lease) -> None:
+        self.holders[lease.worker] -= 1
+        if not self.holders[lease.worker]:
+            del self.holders[lease.worker]
+
+    def _is_true(self, end: tuple[int, LeaseId]) -> bool:
+        lease = self._leases.get(end[1])
+        return lease is not None and lease.deadline == end[0]
+
+
+def to_bytes(mask: int) -> bytes:
+    """A mask in as few bytes as possible, little-endian."""
+    return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
+
+
+# -- limits: drain rate and circuit breaker ----------------------------------------------------------------------------
+
+
+_RECORD = 1000
+"""Tokens that a record costs. A rate of n records a second adds n tokens a millisecond. Where several partitions share
+the rate, a record costs as many times more in each."""
+BURST_MS = 100
+"""Unused tokens of so much time are kept."""
+
+
+class Rate(NamedTuple):
+    """Records a second, at least 1, that `parts` partitions may deliver together."""
+
+    per_s: int
+    parts: int = 1
+
+    @property
+    def record(self) -> int:
+        """Tokens that a record costs."""
+        return _RECORD * self.parts
+
+
+class TokenBucket:
+    """Limits the drain rate of a group. All partitions together begin with the tokens of one record."""
+
+    __slots__ = ("tick", "tokens")
+
+    def __init__(self, tokens: int = _RECORD, tick: int = 0) -> None:
+        self.tokens = tokens
+        self.tick = tick
+        """When they were counted."""
+
+    def allowed(self, rate: Rate, log_tick: int) -> int:
+        """How many records may be leased at `log_tick`."""
+        return self._at(rate, log_tick) // rate.record
+
+    def take(self, rate: Rate, log_tick: int, count: int) -> None:
+        """Take the tokens of `count` records, which were allowed."""
+        self.tokens = self._at(rate, log_tick) - count * rate.record
+        self.tick = log_tick
+
+    def next_tick(self, rate: Rate) -> int:
+        """The first log tick at which a record may be leased."""
+        return self.tick + max(0, -(-(rate.record - self.tokens) // rate.per_s))
+
+    def _at(self, rate: Rate, log_tick: int) -> int:
+        return min(self.tokens + (log_tick - self.tick) * rate.per_s, max(rate.record, rate.per_s * BURST_MS))
+
+
+class Breaker:
+    """The circuit breaker of a group: it opens after a number of failures in a row. After its pause one record at a
+    time is leased, until one is acknowledged."""
+
+    __slots__ = ("failures", "until")
+
+    def __init__(self, failures: int = 0, until: int = 0) -> None:
+        self.failures = failures
+        """In a row."""
+        self.until = until
+        """Log tick until which nothing is leased; 0: it has not opened since the last success."""
+
+    def succeeded(self) -> None:
+        """A record was acknowledged."""
+        self.failures = self.until = 0
+
+    def failed(self, limit: int, log_tick: int, pause_ms: int) -> bool:
+        """A record failed. Returns whether the breaker has opened; with `limit` 0 it never does."""
+        self.failures = min(self.failures + 1, 2**31)
+        if limit == 0 or self.failures < limit or log_tick < self.until:
+            return False
+        self.until = log_tick + pause_ms
+        return True
+
+    def allowed(self, log_tick: int, leased: int, wanted: int) -> int:
+        """How many of `wanted` records may be leased while `leased` others are."""
+        if self.until == 0:
+            return wanted
+        if log_tick < self.until or leased:
+            return 0
+        return min(wanted, 1)

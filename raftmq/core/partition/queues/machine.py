@@ -1,0 +1,369 @@
+"""All queue groups of a partition: a part of ``PartitionMachine``, and what a leader may ask of it."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
+from raftmq.core.partition.queues import commands, ops, rows
+from raftmq.core.partition.queues.checks import check_group, check_numbers
+from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueCommand, QueueOp, Refusal, Refused, Settle
+from raftmq.core.partition.queues.group import GroupCounts, Now, QueueCounter, QueueGroup
+from raftmq.core.partition.queues.leases import Breaker
+from raftmq.core.partition.queues.records import Held
+from raftmq.core.partition.queues.settings import QueueRetention
+from raftmq.core.records.state import StateKind
+
+DUE_MAX = 5_000
+"""Changes by time alone that one entry applies, or one lease more: every replica does them in one step. The others
+follow with the next entries, which the leader proposes. Never change it: all replicas must stop at the same record."""
+_ALL = 1 << 62
+UNKNOWN_GROUP = Refused(Refusal.UNKNOWN_GROUP)
+FENCED = Refused(Refusal.FENCED)
+Joins = Callable[[commands.Reserve], bool]
+
+
+class Bounds(NamedTuple):
+    """The extent of the log, as of the entry that is being applied."""
+
+    log_start: Offset
+    committed: Offset
+
+
+class Due(NamedTuple):
+    """When the state of queues changes by time alone; None: not by that clock."""
+
+    log_tick: int | None
+    wall_ms: int | None
+
+    def is_over(self, now: Now) -> bool:
+        return (self.log_tick is not None and self.log_tick <= now.log_tick) or (
+            self.wall_ms is not None and self.wall_ms <= now.wall_ms
+        )
+
+
+class Queues:
+    """Deterministic: what it becomes depends on the entries alone. Not thread-safe.
+
+    For leaders: ``groups`` (read only), ``due``, ``depth``, ``pinned``, ``needed_from``, ``done_below``, ``held``.
+    """
+
+    def __init__(self) -> None:
+        self.groups: dict[QueueId, QueueGroup] = {}
+        self.held = Held()
+        self._changed: set[QueueId] = set()
+        self._gone: dict[tuple[StateKind, bytes], None] = {}
+        """Rows of groups that were removed, nearly in order: a million of them are much cheaper to sort so."""
+        self._due: Due | None = None
+        """None: not known."""
+        self._now = Now(0, 0)
+        """The stamps of the newest entry."""
+
+    def __bool__(self) -> bool:
+        return bool(self.groups)
+
+    # -- for leaders -----------------------------------------------------------------------------------------------
+
+    def due(self) -> Due:
+        """When leases end, or records become ready or expire. A leader proposes an entry (a tick, if it has nothing
+        else) once the log tick or the wall stamp of that entry has reached it."""
+        if self._due is None:
+            groups = list(self.groups.values())
+            ticks = [tick for group in groups if (tick := group.next_tick()) is not None]
+            walls = [wall for group in groups if (wall := group.next_wall()) is not None]
+            self._due = Due(min(ticks, default=None), min(walls, default=None))
+        return self._due
+
+    def depth(self, queue_id: QueueId) -> GroupCounts:
+        return GroupCounts.of(self.groups[queue_id])
+
+    def pinned(self, below: Offset, most: int) -> list[Offset]:
+        """Up to `most` records below an offset, ascending, that a trim there would take from a queue and that are not
+        held yet: leased, delayed and parked ones. A leader proposes a Hold for each before the trim."""
+        found: set[int] = set()
+        for queue_id in sorted(self.groups):
+            found.update(self._pinned(self.groups[queue_id], below, most))
+        return [Offset(offset) for offset in sorted(found)[:most]]
+
+    def needed_from(self) -> Offset | None:
+        """The first record that is needed by groups which delete on acknowledgement, or keep until all groups have
+        acknowledged: no trim takes anything from there on. None: there are no such groups."""
+        groups = list(self.groups.values())
+        kinds = {group.settings.retention for group in groups}
+        if kinds <= {QueueRetention.KEEP}:
+            return None
+        all_groups = QueueRetention.ALL_GROUPS in kinds
+        asked = [group for group in groups if all_groups or group.settings.retention is not QueueRetention.KEEP]
+        return Offset(min(self._first_idle(group) for group in asked))
+
+    def done_below(self) -> Offset:
+        """No group needs the log before this, once pinned records are held. Where a group removes final records, it may
+        be trimmed at once; if ``keeps_for_all``, only where consumer groups agree. There has to be a group."""
+        return Offset(min(map(self._first_idle, self.groups.values())))
+
+    def known_below(self) -> Offset:
+        """Every group knows all records before this. A trim for age or size takes none from here on: they may be
+        scheduled."""
+        return Offset(min(group.frontier for group in self.groups.values()))
+
+    def keeps_for_all(self) -> bool:
+        """Whether ``needed_from`` asks every group of the topic: then consumer groups have to be asked as well."""
+        return any(group.settings.retention is QueueRetention.ALL_GROUPS for group in self.groups.values())
+
+    def objection(self, settles: Sequence[Settle], log_tick: int) -> str:
+        """Why an entry of `log_tick`, applied next, could not settle all of these messages; empty: it could."""
+        settled: set[tuple[QueueId, LeaseId, int]] = set()
+        for op in settles:
+            group = self.groups.get(op.group)
+            if not op.offsets and (group is None or group.leases.named(op.lease, op.secret, log_tick) is None):
+                return f"lease {op.lease} of queue group {op.group} is not known"
+            for offset in op.offsets:
+                lease = None if group is None else group.leases.holding(op.lease, op.secret, offset, log_tick)[1]
+                if lease is None:
+                    return f"lease {op.lease} of queue group {op.group} has run out, or is not known"
+                position = lease.position(offset)
+                token = (op.group, op.lease, offset)
+                if position is None or not lease.outstanding >> position & 1 or token in settled:
+                    return f"offset {offset} does not (any more) belong to lease {op.lease} of queue group {op.group}"
+                settled.add(token)
+        return ""
+
+    def check(self, now: Now) -> None:
+        """Raises AssertionError where a group is not as it must be. For tests and simulation."""
+        for queue_id in sorted(self.groups):
+            check_group(self.groups[queue_id], now)
+        for offset in self.held.records:
+            assert self._is_open(offset), f"offset {offset} is held, and open in no group"
+
+    # -- entries ---------------------------------------------------------------------------------------------------
+
+    def pass_time(self, now: Now) -> None:
+        """An entry with these stamps, and without a command for queues, is being applied. Costs next to nothing where
+        nothing is due."""
+        self._now = now
+        if self.groups and self.due().is_over(now):
+            self._pass_time(now)
+            self._free()
+
+    def apply(
+        self, command: QueueCommand, now: Now, bounds: Bounds, joins: Joins = lambda _: True
+    ) -> tuple[QueueAnswer, ...]:
+        """One answer for each op, in order. Time passes first. ``joins``: whether an op becomes a part of the
+        transaction that it names; asked once for each Reserve, in order."""
+        self._now = now
+        self._pass_time(now)
+        answers = tuple(
+            [
+                FENCED if isinstance(op, commands.Reserve) and not joins(op) else self._apply(op, now, bounds)
+                for op in command.ops
+            ]
+        )
+        self._due = None
+        self._free()
+        return answers
+
+    def end_transaction(self, producer_id: ProducerId, now: Now, *, commit: bool) -> None:
+        """A producer's transaction has ended; time has passed."""
+        for queue_id in sorted(self.groups):
+            if ops.end_transaction(self.groups[queue_id], producer_id, now, commit=commit):
+                self._note(queue_id)
+        self._free()
+
+    def trim(self, wanted: Offset, now: Now, *, makes_room: bool) -> Offset:
+        """Prepare a trim below `wanted`: records that were never leased are skipped, unless they are held. Returns
+        where the log may begin: not behind a record that a queue needs and that is not held.
+
+        Records that a group does not know yet, scheduled ones among them, are only taken if that makes room.
+        """
+        needed = self.needed_from()
+        below: int = wanted if needed is None else min(wanted, needed)
+        if not makes_room:
+            below = min(below, self.known_below())
+        start = self.bound(Offset(below))
+        if makes_room:
+            below = start  # only what really goes, and so makes room
+        # Otherwise records behind a leased one are skipped as well: the next trim gets past it, and a slow group does
+        # not keep the log for ever.
+        for queue_id in sorted(self.groups):
+            if ops.skip(self.groups[queue_id], below, now):
+                self._note(queue_id)
+        self._free()
+        return start
+
+    def bound(self, wanted: Offset) -> Offset:
+        """`wanted`, or the first record before it that is pinned."""
+        return Offset(min([wanted, *self.pinned(wanted, 1)]))
+
+    # -- rows ------------------------------------------------------------------------------------------------------
+
+    def take_rows(self) -> list[tuple[StateKind, bytes, bytes | None]]:
+        """Rows that changed since the last call, by kind and key."""
+        if not (self._changed or self._gone or self.held.changed):
+            return []
+        changed: dict[tuple[StateKind, bytes], bytes | None] = {**self._gone}
+        for queue_id in sorted(self._changed):
+            for kind, key, value in rows.changed_rows(queue_id, self.groups[queue_id]):
+                changed[kind, key] = value
+        for offset in self.held.changed:
+            changed[StateKind.QUEUE_HELD, rows.held_key(offset)] = self.held.records.get(offset)
+        self._changed.clear()
+        self._gone.clear()
+        self.held.changed.clear()
+        return [(kind, key, value) for (kind, key), value in sorted(changed.items(), key=lambda item: item[0])]
+
+    def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
+        """Everything that there is, by kind and key."""
+        found = [row for queue_id in sorted(self.groups) for row in rows.all_rows(queue_id, self.groups[queue_id])]
+        found += [(StateKind.QUEUE_HELD, rows.held_key(at), record) for at, record in self.held.records.items()]
+        return sorted(found)
+
+    def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]], now: Now) -> None:
+        """Take over rows of kinds that are queues'. Raises what ``records.state`` makes a CorruptState of."""
+        others: list[tuple[StateKind, bytes, bytes]] = []
+        for kind, key, value in sorted(stored, key=lambda row: row[:2]):
+            if kind is StateKind.QUEUE_GROUP:
+                (number,) = struct.unpack(">Q", key)
+                self.groups[QueueId(number)] = rows.restore_group(value, self.held)
+            elif kind is StateKind.QUEUE_HELD:
+                (number,) = struct.unpack(">Q", key)
+                self.held.put(number, value)
+            else:
+                others.append((kind, key, value))
+        for kind, key, value in others:
+            rows.restore_row(self.groups, kind, key, value)
+        self._now = now
+        for group in self.groups.values():
+            group.reindex(now)
+            check_numbers(group)
+            rows.stored(group)
+        self.held.changed.clear()
+
+    # -- within ----------------------------------------------------------------------------------------------------
+
+    def _note(self, queue_id: QueueId) -> None:
+        self._changed.add(queue_id)
+        self._due = None
+
+    def _pass_time(self, now: Now) -> None:
+        left = DUE_MAX
+        for queue_id in sorted(self.groups):
+            group = self.groups[queue_id]
+            most = left if group.settings.rules else _ALL
+            before = len(group.leases)
+            is_due = Due(group.next_tick(), group.next_wall()).is_over(now)
+            done = group.pass_time(now, most) if is_due else 0
+            done += ops.expire(group, now, most - done)
+            left = max(0, left - done)
+            if is_due or len(group.leases) != before:
+                self._note(queue_id)
+
+    def _apply(self, op: QueueOp, now: Now, bounds: Bounds) -> QueueAnswer:
+        if isinstance(op, commands.Hold):
+            return self._hold(op, bounds)
+        if isinstance(op, commands.Configure) and op.group not in self.groups:
+            start = max(bounds.log_start, min(op.start, bounds.committed))
+            self.groups[op.group] = QueueGroup(op.settings, start, self.held)
+            self._note(op.group)
+            return DONE
+        group = self.groups.get(op.group)
+        if group is None:
+            return UNKNOWN_GROUP
+        if isinstance(op, commands.Remove):
+            self._remove(op.group, group)
+            return DONE
+        answer = self._apply_to(group, op, now, bounds)
+        if not isinstance(answer, Refused):
+            self._changed.add(op.group)
+        return answer
+
+    def _apply_to(self, group: QueueGroup, op: QueueOp, now: Now, bounds: Bounds) -> QueueAnswer:
+        match op:
+            case commands.Grant():
+                return ops.grant(group, op, now)
+            case Settle():
+                return ops.settle(group, op, now)
+            case commands.Reserve():
+                return ops.reserve(group, op, now)
+            case commands.Enqueue():
+                return ops.enqueue(group, op, bounds.committed, now)
+            case commands.Extend():
+                return ops.extend(group, op, now)
+            case commands.Retime():
+                return ops.retime(group, op, now)
+            case commands.Configure():
+                return ops.configure(group, op, now)
+            case commands.Redrive():
+                return ops.redrive(group, op, now)
+            case commands.Routed():
+                return ops.routed(group, op)
+            case commands.Cancel():
+                return ops.cancel(group, op, now)
+            case commands.Seek():
+                return self._seek(op, group, bounds)
+            case commands.Drop():
+                return ops.drop(group, op, now)
+            case commands.Sweep():
+                return ops.sweep(group, op, bounds.committed, now)
+            case commands.Resume():
+                group.breaker = Breaker()
+                return DONE
+            case _:
+                raise AssertionError(f"an op of no group: {op}")
+
+    def _remove(self, queue_id: QueueId, group: QueueGroup) -> None:
+        self._gone.update(dict.fromkeys(rows.all_keys(queue_id, group)))
+        self.held.closed.update(offset for offset in self.held.records if offset in group.open)
+        self._changed.discard(queue_id)
+        del self.groups[queue_id]
+
+    def _seek(self, op: commands.Seek, group: QueueGroup, bounds: Bounds) -> QueueAnswer:
+        offset = Offset(max(bounds.log_start, min(op.offset, bounds.committed)))
+        self._remove(op.group, group)
+        anew = QueueGroup(group.settings, offset, self.held)
+        anew.next_lease, anew.counters = group.next_lease, group.counters
+        anew.counters[QueueCounter.HIDDEN] = 0
+        anew.drain, anew.breaker, anew.dispatch.cursor = group.drain, group.breaker, group.dispatch.cursor
+        anew.processed.total = group.processed.total
+        self.groups[op.group] = anew
+        return commands.Sought(offset)
+
+    def _hold(self, op: commands.Hold, bounds: Bounds) -> QueueAnswer:
+        if op.offset < bounds.log_start or op.offset in self.held or not self._is_open(op.offset):
+            return Refused(Refusal.NOT_NEEDED)
+        self.held.put(op.offset, op.record)
+        return DONE
+
+    def _free(self) -> None:
+        """Free held records that are not open in any group any more."""
+        for offset in sorted(self.held.closed):
+            if offset in self.held and not self._is_open(offset):
+                self.held.free(offset)
+        self.held.closed.clear()
+
+    def _is_open(self, offset: int) -> bool:
+        return any(offset in group.open for group in self.groups.values())
+
+    def _pinned(self, group: QueueGroup, below: int, most: int) -> Iterator[int]:
+        for offsets in (group.set_aside(), group.waiting_with_time(below, self._now)):
+            yield from _first_not_held(offsets, below, most, self.held)
+
+    def _first_idle(self, group: QueueGroup) -> int:
+        """The first record that is ready or waiting, or else the first one that the group does not know."""
+        lowest = [
+            offset
+            for offsets in (group.dispatch.ready, group.waiting)
+            for offset in _first_not_held(offsets, group.frontier, 1, self.held)
+        ]
+        return min([group.frontier, *lowest])
+
+
+def _first_not_held(offsets: Iterable[int], below: int, most: int, held: Held) -> Iterator[int]:
+    count = 0
+    for offset in offsets:
+        if offset >= below or count == most:
+            return
+        if offset not in held:
+            count += 1
+            yield offset

@@ -1,0 +1,463 @@
+"""How each op changes a group: decided when its entry is applied, by every replica alike."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import islice, zip_longest
+
+from raftmq.common.ids import LeaseId, Offset, ProducerId
+from raftmq.core.partition.queues import commands
+from raftmq.core.partition.queues.commands import DONE, Cause, Done, Refusal, Refused, SettleKind, Status
+from raftmq.core.partition.queues.group import Now, QueueCounter, QueueGroup
+from raftmq.core.partition.queues.leases import RESERVED, Lease
+from raftmq.core.partition.queues.settings import TIMED_RULES, AtEnd
+
+LEASE_EXPIRED = "LEASE_EXPIRED"
+"""Why a record is parked whose last lease ran out."""
+TOO_MANY_FAILURES = "TOO_MANY_FAILURES"
+"""The same, where a worker gave no reason."""
+TOO_MANY_DELIVERIES = "TOO_MANY_DELIVERIES"
+"""Why a record is parked that came back after its last delivery."""
+UNWORKED = frozenset({QueueCounter.EXPIRED.name, QueueCounter.OVERFLOWED.name})
+"""Why records are parked that no worker gave up on."""
+SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 2_000
+"""Known records that one sweep closes, or parks. Never change them: all replicas must stop at the same record."""
+_EMPTY = commands.Granted(LeaseId(0), 0, (), {})
+
+
+def configure(group: QueueGroup, op: commands.Configure, now: Now) -> Done | Refused:
+    before = group.settings
+    if op.settings.age <= before.age:
+        return Refused(Refusal.STALE)
+    group.settings = op.settings
+    group.processed.trim(op.settings.processed_keys_max)
+    if (before.ordering, before.is_fair) != (op.settings.ordering, op.settings.is_fair):
+        group.reindex(now)
+    return DONE
+
+
+def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now) -> Done | Refused:
+    if op.first != group.frontier or op.next > committed:
+        return Refused(Refusal.STALE)
+    group.frontier = op.next
+    group.open.add_range(op.first, op.next)
+    if op.hidden:
+        group.close_many(op.hidden, QueueCounter.HIDDEN)
+    records = group.records
+    for column, hashes in ((records.keys, op.keys), (records.lanes, op.lanes)):
+        for position, value in enumerate(hashes):
+            if value:
+                records.set(column, op.first + position, value)
+    for options in op.options:
+        records.set(records.priorities, options.offset, options.priority)
+        records.set(records.due, options.offset, 2 * options.deliver_at_ms)
+        records.set(records.expires, options.offset, options.expires_at_ms)
+        if options.expires_at_ms > now.wall_ms:
+            group.expiries.add(options.expires_at_ms, options.offset)
+    if op.options or group.settings.is_fair or (group.is_ordered and op.keys):
+        hidden = set(op.hidden)
+        for offset in range(op.first, op.next):
+            if offset not in hidden:
+                group.admit(offset, now)
+    else:
+        group.dispatch.add_range(op.first, op.next)
+        group.dispatch.ready.discard_sorted(op.hidden)
+    return DONE
+
+
+def grant(group: QueueGroup, op: commands.Grant, now: Now) -> commands.Granted:
+    """Lease ready records, as many as drain rate and circuit breaker allow."""
+    settings = group.settings
+    run_max = op.run_max if group.is_ordered and op.run_max else 1
+    count = min(op.max, group.grantable(now.log_tick, run_max))
+    if count == 0:
+        return _EMPTY
+    offsets = _take(group, count) if run_max == 1 else _take_runs(group, count, run_max, now)
+    if group.expiries.late is not None:
+        offsets = _in_time(group, offsets, now)
+        if not offsets:
+            return _EMPTY
+    count = len(offsets)
+    if settings.drain_per_s:
+        group.drain.take(group.rate, now.log_tick, count)
+    lease_id, group.next_lease = group.next_lease, LeaseId(group.next_lease + 1)
+    deadline = now.log_tick + (op.lease_ms or settings.lease_ms)
+    lease = Lease(op.worker, op.secret, deadline, array("Q", sorted(offsets)))
+    lease.granted_ms = now.wall_ms if settings.rules >= TIMED_RULES else 0
+    group.leases.add(lease_id, lease)
+    group.counters[QueueCounter.DELIVERED] += count
+    again: dict[int, tuple[int, int]] = {}
+    if group.records.deliveries.pages:
+        deliveries, failures = group.records.deliveries, group.records.failures
+        again = {offset: (deliveries[offset] + 1, failures[offset]) for offset in offsets if deliveries[offset]}
+    first = group.records.first_delivered
+    first_ms = {offset: first[offset] for offset in again if first[offset]}
+    if group.is_ordered:
+        for offset in offsets:
+            group.lease(offset)
+    return commands.Granted(lease_id, deadline, offsets.tolist(), again, lease.granted_ms, first_ms)
+
+
+def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[int]:
+    """Up to `count` records: the next ready ones, each with those that wait behind it as far as their time has come."""
+    taken, records = array("Q"), group.records
+    while len(taken) < count and group.ready:
+        taken += _take(group, 1, len(taken))
+        for offset in islice(group.keys.behind_head(records.keys[taken[-1]]), min(run_max - 1, count - len(taken))):
+            if not group.has_come(offset, now) or 0 < records.expires[offset] <= now.wall_ms:
+                break
+            group.waiting.discard(offset)
+            taken.append(offset)
+    return taken
+
+
+def _take(group: QueueGroup, count: int, before: int = 0) -> array[int]:
+    """The next `count` records, which are ready. Whose turn it is follows from the number of deliveries so far, with so
+    many `before` these in the same grant."""
+    dispatch, records, turns = group.dispatch, group.records, group.settings.priority_turns
+    if not turns or not dispatch.has_lanes:
+        return dispatch.take(count)
+    taken = dispatch.take(min(count, -(group.counters[QueueCounter.DELIVERED] + before + 1) % turns))
+    while len(taken) < count:
+        oldest = dispatch.ready.lowest()
+        assert oldest is not None, "as many are ready as were counted"
+        dispatch.discard(oldest, records.priorities[oldest], records.lanes[oldest])
+        taken.append(oldest)
+        taken += dispatch.take(min(count - len(taken), turns - 1))
+    return taken
+
+
+def _in_time(group: QueueGroup, offsets: array[int], now: Now) -> array[int]:
+    """Those of `offsets`, which were ready, that have not expired. More records may be due than one entry expires."""
+    late = [offset for offset in offsets if 0 < group.records.expires[offset] <= now.wall_ms]
+    for offset in late:
+        group.lose(offset, QueueCounter.EXPIRED, now)
+    gone = set(late)
+    return array("Q", [offset for offset in offsets if offset not in gone]) if late else offsets
+
+
+def settle(group: QueueGroup, op: commands.Settle, now: Now) -> commands.Settled:
+    lease = group.leases.named(op.lease, op.secret, now.log_tick)
+    if lease is not None and op.kind is SettleKind.ACK and not op.processed_keys and not group.is_ordered:
+        offsets = array("Q", sorted(op.offsets))
+        if mask := lease.outstanding_mask(offsets):
+            group.leases.settle(op.lease, lease, mask, SettleKind.ACK)
+            group.close_many(offsets, QueueCounter.ACKED)
+            group.breaker.succeeded()
+            return commands.Settled((Status.OK,) * len(offsets))
+    statuses: list[Status] = []
+    for offset, key in zip(op.offsets, op.processed_keys or (b"",) * len(op.offsets), strict=True):
+        if offset in group.leases.moved.get(op.lease, ()):
+            own_id, own = group.leases.holding(op.lease, op.secret, offset, now.log_tick)
+            status = own and _settle_one(group, own, replace(op, lease=own_id), offset, key, now)
+        else:
+            status = lease and _settle_one(group, lease, op, offset, key, now)
+        if status in (None, Status.LEASE_EXPIRED) and op.kind is SettleKind.ACK and group.settings.late_acks:
+            status = _ack_late(group, op, offset, key, now)
+        statuses.append(status or Status.LEASE_EXPIRED)
+    return commands.Settled(tuple(statuses))
+
+
+def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, now: Now) -> Status:
+    """Acknowledge a record that was delivered, and that nobody has now. The secret of a lease is forgotten with it, so
+    it cannot be compared here. The leader has checked that the token is of this group (``replica.queues.scope``)."""
+    if not (0 < op.lease < group.next_lease and group.start <= offset < group.frontier):
+        return Status.LEASE_EXPIRED
+    if offset not in group.open:
+        return Status.DUPLICATE
+    if not group.records.deliveries[offset] or _overtakes(group, offset):
+        return Status.LEASE_EXPIRED
+    if offset in group.parked.offsets:
+        group.close_parked(offset, QueueCounter.ACKED)
+    elif not group.close_idle(offset, QueueCounter.ACKED, now):
+        return Status.LEASE_EXPIRED
+    return _acked(group, offset, key, now)
+
+
+def _overtakes(group: QueueGroup, offset: int) -> bool:
+    """An earlier record of its key is open. That one would be worked on after this one, and this one never again."""
+    key = group.records.keys[offset] if group.is_ordered and group.settings.rules >= TIMED_RULES else 0
+    head = group.keys.head(key) if key else None
+    return head is not None and head < offset
+
+
+def _acked(group: QueueGroup, offset: int, key: bytes, now: Now) -> Status:
+    """A record was closed by an acknowledgement."""
+    group.breaker.succeeded()
+    if key and not group.processed.remember(key, group.settings.processed_keys_max, offset, now.wall_ms):
+        return Status.ALREADY_PROCESSED
+    return Status.OK
+
+
+def _settle_one(group: QueueGroup, lease: Lease, op: commands.Settle, offset: int, key: bytes, now: Now) -> Status:
+    position = lease.position(offset)
+    if position is None:
+        return Status.LEASE_EXPIRED
+    if not lease.outstanding >> position & 1:
+        return Status.DUPLICATE if lease.is_settled(position, op.kind) else Status.LEASE_EXPIRED
+    group.leases.settle(op.lease, lease, 1 << position, op.kind)
+    group.unlease(offset)
+    match op.kind:
+        case SettleKind.ACK:
+            group.close(offset, QueueCounter.ACKED, now)
+            return _acked(group, offset, key, now)
+        case SettleKind.RELEASE:
+            group.counters[QueueCounter.RELEASED] += 1
+            if not op.undelivered:
+                group.count_delivery(offset, lease)
+                return _come_back(group, offset, "", now)
+            group.give_back(offset, now)
+        case SettleKind.RETRY:
+            group.counters[QueueCounter.RETRIED] += 1
+            group.count_delivery(offset, lease)
+            salt = op.lease << 32 ^ offset
+            return _fail(group, offset, op.reason or TOO_MANY_FAILURES, op.error, op.delay_ms, salt, now)
+        case SettleKind.PARK:
+            group.count_delivery(offset, lease)
+            group.park(offset, op.reason, op.error, now)
+    return Status.OK
+
+
+def reserve(group: QueueGroup, op: commands.Reserve, now: Now) -> commands.Settled:
+    """Records of a lease move into one that ends with a producer's transaction."""
+    if op.lease not in group.leases.moved:
+        return _reserve(group, op, group.leases.named(op.lease, op.secret, now.log_tick))
+    statuses: list[Status] = []
+    for offset in op.offsets:
+        lease_id, lease = group.leases.holding(op.lease, op.secret, offset, now.log_tick)
+        statuses += _reserve(group, replace(op, lease=lease_id, offsets=(offset,)), lease).statuses
+    return commands.Settled(tuple(statuses))
+
+
+def _reserve(group: QueueGroup, op: commands.Reserve, lease: Lease | None) -> commands.Settled:
+    if lease is None:
+        return commands.Settled((Status.LEASE_EXPIRED,) * len(op.offsets))
+    statuses: list[Status] = []
+    taken, mine = 0, set[int]()
+    for offset in op.offsets:
+        position, status = lease.position(offset), Status.LEASE_EXPIRED
+        if position is not None and lease.outstanding & ~taken & 1 << position:
+            taken |= 1 << position
+            status = Status.OK
+        elif position is not None and (taken >> position & 1 or lease.is_settled(position, RESERVED)):
+            # If it was reserved in a transaction that was aborted, somebody else may have it by now.
+            mine = mine or {at for other in group.leases.reserved(op.producer_id) for at in other.offsets}
+            status = Status.DUPLICATE if taken >> position & 1 or offset in mine else status
+        statuses.append(status)
+    if taken:
+        group.leases.settle(op.lease, lease, taken, RESERVED)
+        reserved = array("Q", [offset for at, offset in enumerate(lease.offsets) if taken >> at & 1])
+        lease_id, group.next_lease = group.next_lease, LeaseId(group.next_lease + 1)
+        group.leases.add(lease_id, lease.part(0, reserved, op.producer_id))
+    return commands.Settled(tuple(statuses))
+
+
+def end_transaction(group: QueueGroup, producer_id: ProducerId, now: Now, *, commit: bool) -> bool:
+    """A producer's transaction has ended: acknowledge what is reserved for it, or give it back as a worker does who
+    releases it. Returns whether there was anything."""
+    leases = group.leases.end_reserved(producer_id)
+    for lease in leases:
+        if commit and not group.is_ordered:
+            group.close_many(lease.offsets, QueueCounter.ACKED)
+            continue
+        for offset in lease.offsets:
+            group.unlease(offset)
+            if commit:
+                group.close(offset, QueueCounter.ACKED, now)
+            else:
+                group.counters[QueueCounter.RELEASED] += 1
+                group.count_delivery(offset, lease)
+                _come_back(group, offset, "", now)
+    if commit and leases:
+        group.breaker.succeeded()
+    return bool(leases)
+
+
+def _fail(group: QueueGroup, offset: int, reason: str, error: str, delay_ms: int | None, salt: int, now: Now) -> Status:
+    """A delivery has failed: the record is retried after a delay, or parked or dropped."""
+    settings, records = group.settings, group.records
+    failures = records.failures[offset] + 1
+    records.set(records.failures, offset, failures)
+    if group.breaker.failed(settings.breaker_failures, now.log_tick, settings.breaker_pause_ms):
+        group.counters[QueueCounter.BREAKER_OPENED] += 1
+    if settings.attempts_max and failures >= settings.attempts_max:
+        return _end(group, offset, reason, error, now)
+    delay = settings.backoff_ms(failures, salt) if delay_ms is None else delay_ms
+    records.set(records.due, offset, 2 * (now.log_tick + delay) + 1 if delay else 0)
+    return _come_back(group, offset, error, now)
+
+
+def _come_back(group: QueueGroup, offset: int, error: str, now: Now) -> Status:
+    """A delivery has ended, and is counted: the record is idle again, unless that was its last one."""
+    records, limit = group.records, group.settings.deliveries_max
+    if limit and records.deliveries[offset] >= limit * (1 + records.redrives[offset]):
+        return _end(group, offset, TOO_MANY_DELIVERIES, error, now)
+    group.give_back(offset, now)
+    return Status.OK
+
+
+def _end(group: QueueGroup, offset: int, reason: str, error: str, now: Now) -> Status:
+    if group.settings.at_end is AtEnd.DROP:
+        group.close(offset, QueueCounter.DROPPED, now)
+        return Status.DROPPED
+    group.park(offset, reason, error, now)
+    return Status.PARKED
+
+
+def expire(group: QueueGroup, now: Now, most: int) -> int:
+    """End leases that have run out, until they have `most` records. Each of these counts as a delivery, and as a
+    failure if the settings say so. Returns how many there were."""
+    count = 0
+    for lease in group.leases.expire(now.log_tick, most):
+        for offset in lease.open_offsets():
+            count += 1
+            group.unlease(offset)
+            group.count_delivery(offset, lease)
+            group.counters[QueueCounter.LEASE_EXPIRED] += 1
+            if group.settings.expiry_is_failure:
+                _fail(group, offset, LEASE_EXPIRED, f"the lease of worker {lease.worker!r} ran out", 0, 0, now)
+            else:
+                _come_back(group, offset, "", now)
+    return count
+
+
+def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extended | Refused:
+    lease = group.leases.named(op.lease, op.secret, now.log_tick)
+    if lease is None or not lease.outstanding:
+        return Refused(Refusal.LEASE_EXPIRED)
+    deadline = max(lease.deadline, now.log_tick + op.lease_ms)
+    if deadline > lease.deadline:
+        group.leases.extend(op.lease, lease, deadline)
+    return commands.Extended(deadline)
+
+
+def retime(group: QueueGroup, op: commands.Retime, now: Now) -> commands.Retimed:
+    """Give records a deadline of their own. One that is over at once takes effect with the next entry, as any other."""
+    leases, deadline, statuses = group.leases, now.log_tick + op.lease_ms, dict[int, Status]()
+    for offset in dict.fromkeys(op.offsets):
+        lease_id, lease = leases.holding(op.lease, op.secret, offset, now.log_tick)
+        mask = 0 if lease is None else lease.outstanding_mask(array("Q", [offset]))
+        statuses[offset] = Status.OK if mask else Status.LEASE_EXPIRED
+        if lease is None or not mask:
+            continue
+        if len(lease.offsets) == 1:
+            leases.extend(lease_id, lease, deadline)
+            continue
+        own = lease.part(deadline, array("Q", [offset]))
+        own.origin = lease_id
+        leases.settle(lease_id, lease, mask, None)
+        leases.add(group.next_lease, own)
+        group.next_lease = LeaseId(group.next_lease + 1)
+    return commands.Retimed(tuple([statuses[offset] for offset in op.offsets]), deadline)
+
+
+def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redriven:
+    records, limit = group.records, group.settings.redrives_max
+    driven: list[int] = []
+    not_parked: list[int] = []
+    looping: list[int] = []
+    for offset in op.offsets:
+        if offset not in group.parked.offsets:
+            not_parked.append(offset)
+        elif limit and records.redrives[offset] >= limit:
+            looping.append(offset)
+        else:
+            driven.append(offset)
+            group.parked.remove(offset)
+            records.set(records.redrives, offset, records.redrives[offset] + 1)
+            records.set(records.failures, offset, 0)
+            records.set(records.due, offset, 0)
+            records.set(records.expires, offset, 0)  # who redrives it wants it delivered, however late that is
+            group.counters[QueueCounter.REDRIVEN] += 1
+            group.admit(offset, now)
+    return commands.Redriven(tuple(driven), tuple(not_parked), tuple(looping))
+
+
+def routed(group: QueueGroup, op: commands.Routed) -> Done:
+    for offset, tick in zip_longest(op.offsets, op.parked_ticks):
+        parked_at = group.parked.tick(offset)
+        if parked_at is None or tick not in (None, parked_at):
+            continue
+        if op.remove:
+            group.close_parked(offset, QueueCounter.ROUTED)
+        elif group.parked.mark_routed(offset):
+            group.counters[QueueCounter.ROUTED] += 1
+    return DONE
+
+
+def cancel(group: QueueGroup, op: commands.Cancel, now: Now) -> Done | Refused:
+    """Close a record that waits for its `deliver_at`; not one that waits for a retry, which has been delivered."""
+    if op.offset >= group.frontier:
+        return Refused(Refusal.UNKNOWN_RECORD)
+    due = group.records.due[op.offset]
+    is_scheduled = not due & 1 and due >> 1 > now.wall_ms
+    if not is_scheduled or not group.close_idle(op.offset, QueueCounter.CANCELLED, now):
+        return Refused(Refusal.NOT_WAITING)
+    return DONE
+
+
+def drop(group: QueueGroup, op: commands.Drop, now: Now) -> commands.Overflowed:
+    """Close or park records that are too many for the group: those that are idle and wait for no time."""
+    idle = {offset for offset in op.offsets if group.is_idle(offset) and not group.has_its_time(offset, now)}
+    idle.update(idle_below(group, op.below, now))
+    return commands.Overflowed(pass_over(group, 0, sorted(idle), QueueCounter.OVERFLOWED, now))
+
+
+def swept_max(group: QueueGroup, cause: Cause) -> int:
+    """How many of the records that the group knows one sweep takes."""
+    return SWEPT_TO_PARK_MAX if group.parks(QueueCounter[cause.name]) else SWEPT_MAX
+
+
+def sweep(group: QueueGroup, op: commands.Sweep, committed: Offset, now: Now) -> commands.Swept:
+    """Take idle records from the group, the oldest first."""
+    how, most, below = QueueCounter[op.cause.name], swept_max(group, op.cause), min(op.below, committed)
+    if op.cause is Cause.OVERFLOWED:
+        places = (group.dispatch.ready, group.waiting)
+        excess = max(0, sum(len(place) - place.count_from(below) for place in places) - op.keep)
+        idle = list(islice(group.idle(0, below, delayed=False), min(excess, most)))
+        return commands.Swept(pass_over(group, 0, idle, how, now), excess <= most)
+    if group.parks(how):
+        below = Offset(min(below, group.frontier))  # among unseen offsets may be some without a message
+    idle = list(islice(group.idle(group.expired_below if op.cause is Cause.EXPIRED else 0, below), most + 1))
+    is_done = len(idle) <= most
+    reached = below if is_done else idle.pop()
+    if op.cause is Cause.EXPIRED:
+        group.expired_below = max(group.expired_below, reached)
+        if group.records.redrives.pages:
+            idle = [offset for offset in idle if not group.records.redrives[offset]]
+    return commands.Swept(pass_over(group, reached, idle, how, now), is_done)
+
+
+def skip(group: QueueGroup, below: int, now: Now) -> int:
+    """The log is trimmed below an offset: close ready and waiting records before it, unless they are held. Returns how
+    many."""
+    if not group.is_ordered and not group.dispatch.has_lanes:
+        return group.close_ready(below, QueueCounter.SKIPPED) + pass_over(group, below, (), QueueCounter.SKIPPED, now)
+    idle = [offset for offset in idle_below(group, below, now) if offset not in group.held]
+    return pass_over(group, below, idle, QueueCounter.SKIPPED, now)
+
+
+def pass_over(group: QueueGroup, below: int, idle: Sequence[int], how: QueueCounter, now: Now) -> int:
+    """Close records before `below` that the group does not know yet, and `idle` ones, ascending. Returns how
+    many."""
+    unseen = max(0, below - group.frontier)
+    group.frontier += unseen
+    group.closed += unseen
+    group.counters[how] += unseen
+    group.close_all_idle(idle, how, now)
+    return unseen + len(idle)
+
+
+def idle_below(group: QueueGroup, offset: int, now: Now) -> list[int]:
+    """Ready and waiting records below an offset, ascending, except those that will be delayed."""
+    found: list[int] = []
+    for offsets in (group.dispatch.ready, group.waiting):
+        for first, after in offsets.runs():
+            if first >= offset:
+                break
+            found += range(first, min(after, offset))
+    if group.records.due.pages:
+        found = [offset for offset in found if not group.has_its_time(offset, now)]
+    return sorted(found)

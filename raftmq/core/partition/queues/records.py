@@ -1,0 +1,330 @@
+"""What is known of single records: their attributes, why they are parked, keys of processed work, and held records."""
+
+from __future__ import annotations
+
+from array import array
+from collections import deque
+from collections.abc import Iterator
+from functools import lru_cache
+from itertools import islice
+from typing import Any, NamedTuple
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import WallMs
+from raftmq.common.protobuf import from_message
+from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
+from raftmq.core.partition.queues.offset_set import OffsetSet, members
+from raftmq.internal.v1 import queues_pb2
+
+# -- attributes --------------------------------------------------------------------------------------------------------
+
+
+SHIFT = 8
+WIDTH = 1 << SHIFT
+"""Records in a page."""
+_LAST = WIDTH - 1
+_BYTES = {"Q": 8, "I": 4, "B": 1}
+
+
+class Column:
+    """One number for each offset, 0 unless set."""
+
+    __slots__ = ("_code", "_limit", "pages")
+
+    def __init__(self, code: str) -> None:
+        self._code = code
+        self._limit = (1 << 8 * _BYTES[code]) - 1
+        self.pages: dict[int, array[int]] = {}
+
+    def __getitem__(self, offset: int) -> int:
+        page = self.pages.get(offset >> SHIFT)
+        return 0 if page is None else page[offset & _LAST]
+
+    def __setitem__(self, offset: int, value: int) -> None:
+        page = self.pages.get(offset >> SHIFT)
+        if page is None:
+            if value == 0:
+                return
+            page = self.pages[offset >> SHIFT] = array(self._code, bytes(WIDTH * _BYTES[self._code]))
+        page[offset & _LAST] = min(value, self._limit)
+
+    def set_page(self, number: int, values: object) -> None:
+        """A page as it was stored: empty, or a number for each record. Raises ValueError."""
+        page = array(self._code, values)  # type: ignore[call-overload]
+        if len(page) not in (0, WIDTH):
+            raise ValueError(f"a page of {len(page)} records")
+        if page:
+            self.pages[number] = page
+
+    def stored(self, number: int) -> array[int] | tuple[()]:
+        """A page as it is to be stored."""
+        page = self.pages.get(number)
+        return page if page is not None and any(page) else ()
+
+
+class Records:
+    """The columns of a group. Rows hold a page of all of them."""
+
+    def __init__(self) -> None:
+        self.keys = Column("Q")
+        """Hash of the key; 0: none."""
+        self.lanes = Column("Q")
+        self.due = Column("Q")
+        """When it is to be delivered: 2 * milliseconds, + 1 where they are of log tick. 0: it has been due always."""
+        self.expires = Column("Q")
+        """Wall milliseconds; 0: never."""
+        self.priorities = Column("B")
+        self.deliveries = Column("I")
+        """That have ended without an acknowledgement."""
+        self.first_delivered = Column("Q")
+        """Wall milliseconds at which the first of those began; 0: unknown. Until it ends, its lease knows that."""
+        self.failures = Column("I")
+        self.redrives = Column("B")
+        self.changed: set[int] = set()
+        """Pages that are not as they were stored."""
+        self._columns = {
+            "keys": self.keys,
+            "lanes": self.lanes,
+            "due": self.due,
+            "expires": self.expires,
+            "priorities": self.priorities,
+            "handouts": self.deliveries,
+            "failures": self.failures,
+            "redrives": self.redrives,
+            "first_delivered": self.first_delivered,
+        }
+        """By their fields in ``QueueRecordsRow``."""
+
+    def set(self, column: Column, offset: int, value: int) -> None:
+        if column[offset] != value:
+            column[offset] = value
+            self.changed.add(offset >> SHIFT)
+
+    def __bool__(self) -> bool:
+        return any(column.pages for column in self._columns.values())
+
+    def drop(self, number: int) -> None:
+        for column in self._columns.values():
+            if column.pages.pop(number, None) is not None:
+                self.changed.add(number)
+
+    def pages(self) -> Iterator[int]:
+        """Numbers of the pages of which something is to be stored, ascending."""
+        columns = self._columns.values()
+        numbers = {number for column in columns for number in column.pages}
+        return (number for number in sorted(numbers) if any(column.stored(number) for column in columns))
+
+    def encode(self, number: int) -> bytes | None:
+        """The row of a page; None: there is nothing to store."""
+        stored: dict[str, Any] = {name: column.stored(number) for name, column in self._columns.items()}
+        return queues_pb2.QueueRecordsRow(**stored).SerializeToString() or None
+
+    def decode(self, number: int, value: bytes) -> None:
+        """Take over the row of a page. Raises ValueError, DecodeError, OverflowError."""
+        row = queues_pb2.QueueRecordsRow.FromString(value)
+        for name, column in self._columns.items():
+            column.set_page(number, getattr(row, name))
+
+
+# -- parked records ----------------------------------------------------------------------------------------------------
+
+
+@frozen
+class ParkedRecord:
+    reason: str
+    error: str
+    log_tick: int
+    wall_ms: WallMs
+    routed: bool = False
+    """It was copied to the dead-letter topic."""
+
+
+@lru_cache(16)
+def _parked_row(reason: str, error: str, log_tick: int, wall_ms: int, routed: bool) -> bytes:
+    """Thousands that are parked at once have the same."""
+    row = queues_pb2.QueueParkedRow(reason=reason, error=error, log_tick=log_tick, wall_ms=wall_ms, routed=routed)
+    return row.SerializeToString()
+
+
+class Parked:
+    """The parked records of a group. Many have the same cause: each text is kept once, with how many have it."""
+
+    def __init__(self) -> None:
+        self.offsets = OffsetSet()
+        self.routed = OffsetSet()
+        """Those of them that were copied to the dead-letter topic."""
+        self.changed: set[int] = set()
+        self._cause = Column("I")
+        self._log_tick = Column("Q")
+        self._wall_ms = Column("Q")
+        self._numbers: dict[tuple[str, str], int] = {}
+        self._uses: dict[int, int] = {}
+        self._texts: dict[int, tuple[str, str]] = {}
+        self._next = 1
+
+    def get(self, offset: int) -> ParkedRecord | None:
+        if offset not in self.offsets:
+            return None
+        reason, error = self._texts[self._cause[offset]]
+        return ParkedRecord(reason, error, self._log_tick[offset], WallMs(self._wall_ms[offset]), offset in self.routed)
+
+    def tick(self, offset: int) -> int | None:
+        """The log tick at which it was parked; None: it is not."""
+        return self._log_tick[offset] if offset in self.offsets else None
+
+    def add(self, offset: int, record: ParkedRecord) -> None:
+        text = (record.reason, record.error)
+        number = self._numbers.get(text)
+        if number is None:
+            number = self._numbers[text] = self._next
+            self._texts[number] = text
+            self._next += 1
+        self._uses[number] = self._uses.get(number, 0) + 1
+        self.offsets.add(offset)
+        if record.routed:
+            self.routed.add(offset)
+        self._cause[offset], self._log_tick[offset], self._wall_ms[offset] = number, record.log_tick, record.wall_ms
+        self.changed.add(offset)
+
+    def mark_routed(self, offset: int) -> bool:
+        """A parked record was copied to the dead-letter topic. Returns whether that is new."""
+        if offset in self.routed:
+            return False
+        self.routed.add(offset)
+        self.changed.add(offset)
+        return True
+
+    def unrouted(self, first: int, most: int, without: OffsetSet | None = None) -> list[int]:
+        """Up to `most` of those that were not copied yet, and are not in `without`, from an offset on, ascending."""
+        found: list[int] = []
+        for page in self.offsets.pages():
+            before = max(0, first - page * PAGE)
+            bits = self.offsets.page(page) & ~self.routed.page(page) & ~(without.page(page) if without else 0)
+            found += islice(members(page, bits >> before << before), most - len(found))
+            if len(found) == most:
+                break
+        return found
+
+    def remove(self, offset: int) -> None:
+        self.offsets.discard(offset)
+        self.routed.discard(offset)
+        self.changed.add(offset)
+        number = self._cause[offset]
+        self._uses[number] -= 1
+        if not self._uses[number]:
+            del self._uses[number], self._numbers[self._texts.pop(number)]
+        page = offset >> SHIFT
+        if not self.offsets.part(page << SHIFT, WIDTH):
+            for column in (self._cause, self._log_tick, self._wall_ms):
+                column.pages.pop(page, None)
+
+    def encode(self, offset: int) -> bytes | None:
+        """The row of a record; None: it is not parked."""
+        if offset not in self.offsets:
+            return None
+        texts = self._texts[self._cause[offset]]
+        return _parked_row(*texts, self._log_tick[offset], self._wall_ms[offset], offset in self.routed)
+
+    @staticmethod
+    def decode(value: bytes) -> ParkedRecord:
+        """Raises DecodeError."""
+        return from_message(ParkedRecord, queues_pb2.QueueParkedRow.FromString(value))
+
+
+# -- processed keys ----------------------------------------------------------------------------------------------------
+
+
+class Processed(NamedTuple):
+    number: int
+    """How many keys had been remembered before it."""
+    offset: int
+    """Of the record that was acknowledged with it."""
+    wall_ms: int
+    """When that was."""
+
+
+class ProcessedKeys:
+    """A bounded first-in-first-out set."""
+
+    def __init__(self, total: int = 0) -> None:
+        self.total = total
+        """Keys ever remembered: the number that the next one gets."""
+        self._known: dict[bytes, Processed] = {}
+        self._order: deque[bytes] = deque()
+        self.changed: dict[int, bytes | None] = {}
+        """By number; None: forgotten."""
+
+    def __len__(self) -> int:
+        return len(self._known)
+
+    def __contains__(self, key: bytes) -> bool:
+        return key in self._known
+
+    def get(self, key: bytes) -> Processed | None:
+        return self._known.get(key)
+
+    def items(self) -> list[tuple[int, bytes]]:
+        """(number, key), oldest first."""
+        return [(self._known[key].number, key) for key in self._order]
+
+    def encode(self, key: bytes) -> bytes:
+        known = self._known[key]
+        return queues_pb2.QueueProcessedRow(key=key, offset=known.offset, wall_ms=known.wall_ms).SerializeToString()
+
+    def restore(self, number: int, value: bytes) -> None:
+        """Take over a row; they come by number. Raises ValueError, DecodeError."""
+        row = queues_pb2.QueueProcessedRow.FromString(value)
+        if row.key in self._known or not number < self.total:
+            raise ValueError(f"processed key {number} was there before, or is yet to come")
+        self._known[row.key] = Processed(number, row.offset, row.wall_ms)
+        self._order.append(row.key)
+
+    def remember(self, key: bytes, most: int, offset: int, wall_ms: int) -> bool:
+        """The record at `offset` was processed under `key`; `most` keys at most are remembered. Returns whether it is
+        new."""
+        if key in self._known:
+            return False
+        self._known[key] = Processed(self.total, offset, wall_ms)
+        self._order.append(key)
+        self.changed[self.total] = key
+        self.total += 1
+        self.trim(most)
+        return True
+
+    def trim(self, most: int) -> None:
+        """Forget the oldest of more than `most` keys."""
+        while len(self._order) > most:
+            forgotten = self._known.pop(self._order.popleft())
+            self.changed[forgotten.number] = None
+
+
+# -- held records ------------------------------------------------------------------------------------------------------
+
+
+class Held:
+    """By offset; the queue groups of a partition share them."""
+
+    def __init__(self) -> None:
+        self.records: dict[int, bytes] = {}
+        self.offsets = OffsetSet()
+        """Of them."""
+        self.bytes = 0
+        """Of all of them."""
+        self.changed: set[int] = set()
+        self.closed: set[int] = set()
+        """Offsets that a group has closed: perhaps nobody needs them any more."""
+
+    def __contains__(self, offset: int) -> bool:
+        return offset in self.records
+
+    def put(self, offset: int, record: bytes) -> None:
+        """Keep a record, which was not held."""
+        self.records[offset] = record
+        self.offsets.add(offset)
+        self.bytes += len(record)
+        self.changed.add(offset)
+
+    def free(self, offset: int) -> None:
+        self.bytes -= len(self.records.pop(offset))
+        self.offsets.discard(offset)
+        self.changed.add(offset)

@@ -1,0 +1,134 @@
+"""How a queue group delivers: its settings as they are in the log."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+from raftmq.common.frozen import frozen
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.internal.v1 import queues_pb2
+
+RULES, TIMED_RULES = 6, 12
+"""Cluster versions that brought other rules by which partitions decide; see `QueueSettings.rules`."""
+
+
+class Ordering(IntEnum):
+    """Which records wait for which. The numbers are in the log."""
+
+    NONE = 0
+    KEY = 1
+    """A record is delivered only when all earlier ones of its key are final or parked."""
+
+
+class AtEnd(IntEnum):
+    """What becomes of a record that has failed too often. The numbers are in the log."""
+
+    PARK = 0
+    DROP = 1
+
+
+class QueueRetention(IntEnum):
+    """What a group asks of the log. The numbers are in the log."""
+
+    KEEP = 0
+    """Nothing: the topic's retention takes records that were never leased, and they count as skipped."""
+    DELETE_ON_ACK = 1
+    """To keep records that are not final in this group, and to remove those that are final in all groups."""
+    ALL_GROUPS = 2
+    """To keep records that are not final in some group of the topic, whatever the settings of that group."""
+
+
+def _mixed(salt: int) -> int:
+    """16 bits that look random (the multiplier of SplitMix64)."""
+    salt = (salt ^ (salt >> 30)) * 0xBF58476D1CE4E5B9 & 0xFFFF_FFFF_FFFF_FFFF
+    return ((salt ^ (salt >> 27)) * 0x94D049BB133111EB & 0xFFFF_FFFF_FFFF_FFFF) >> 48
+
+
+@frozen
+class QueueSettings:
+    """As the controller decided them; see ``raftmq.core.metadata.queue_groups``."""
+
+    version: int = 1
+    """Grows with every change: an older one is refused."""
+    ordering: Ordering = Ordering.NONE
+    lease_ms: int = 30_000
+    """Of a grant that does not say how long; at least 1."""
+    attempts_max: int = 10
+    """Failures after which a record is parked or dropped. 0: without limit."""
+    at_end: AtEnd = AtEnd.PARK
+    backoff_first_ms: int = 1000
+    """How long a record that failed is kept back after its first failure, at most `backoff_max_ms`."""
+    backoff_factor_percent: int = 200
+    """Of the time before, after each further failure."""
+    backoff_max_ms: int = 10 * 60 * 1000
+    backoff_jitter_percent: int = 20
+    """Up to so much of it is taken off."""
+    expiry_is_failure: bool = True
+    """A lease that runs out counts as a failure of its records, not only as a delivery."""
+    drain_per_s: int = 0
+    """Records leased a second. 0: no limit."""
+    is_fair: bool = False
+    """Records have lanes (``Enqueue.lanes``), which are served in turn."""
+    retention: QueueRetention = QueueRetention.KEEP
+    processed_keys_max: int = 10_000
+    """Keys remembered as processed, the newest."""
+    breaker_failures: int = 0
+    """So many failures in a row pause the group. 0: never."""
+    breaker_pause_ms: int = 10_000
+    redrives_max: int = 0
+    """Redrives of one record. 0: without limit."""
+    drain_parts: int = 1
+    """So many partitions, 1 and more, share `drain_per_s` evenly. Grows with the topic, within a version."""
+    rules: int = 0
+    """0: as before cluster version 6. RULES: one entry applies at most ``DUE_MAX`` changes by time alone, and a waiting
+    record counts as scheduled only until its time has come. TIMED_RULES: also, the time of each record's first delivery
+    is kept, and a late acknowledgement does not count before earlier records of its key. Grows within a version."""
+    parks_expired: bool = False
+    """Records that expire are parked instead of closed."""
+    parks_overflowed: bool = False
+    """The same for those that are too many."""
+    deliveries_max: int = 0
+    """A record that comes back after so many deliveries is parked or dropped; each redrive allows as many more. 0:
+    without limit."""
+    priority_turns: int = 0
+    """One of so many deliveries is of the oldest ready record, whatever its priority and lane. 0: none."""
+    late_acks: bool = False
+    """An acknowledgement counts after its lease has ended, unless the record is leased again."""
+
+    @property
+    def needs_sweeps(self) -> bool:
+        """Whether only nodes understand them that know ``commands.Sweep``."""
+        return any(
+            (self.parks_expired, self.parks_overflowed, self.deliveries_max, self.priority_turns, self.late_acks)
+        )
+
+    @property
+    def age(self) -> tuple[int, int, int]:
+        """What is newer compares as greater."""
+        return self.version, self.drain_parts, self.rules
+
+    def backoff_ms(self, failures: int, salt: int) -> int:
+        """After so many failures (at least 1). `salt` decides on the jitter; the same one decides alike everywhere."""
+        delay = self.backoff_first_ms
+        for _ in range(failures - 1):
+            if delay >= self.backoff_max_ms or self.backoff_factor_percent <= 100:
+                break
+            delay = delay * self.backoff_factor_percent // 100
+        delay = min(delay, self.backoff_max_ms)
+        return delay - delay * self.backoff_jitter_percent * _mixed(salt) // (100 << 16)
+
+    def to_proto(self) -> queues_pb2.QueueSettings:
+        fields = to_fields(self)
+        fields["expiry_is_no_failure"] = not fields.pop("expiry_is_failure")
+        fields["drain_parts"] = self.drain_parts if self.drain_parts > 1 else 0
+        return queues_pb2.QueueSettings(**fields)
+
+    @classmethod
+    def from_proto(cls, message: queues_pb2.QueueSettings) -> QueueSettings:
+        """Raises ValueError where a number means nothing."""
+        if message.lease_ms == 0 or message.version == 0 or message.backoff_jitter_percent > 100:
+            raise ValueError("settings of a queue group that mean nothing")
+        if message.rules not in (0, RULES, TIMED_RULES):
+            raise ValueError(f"rules of cluster version {message.rules}")
+        is_failure, parts = not message.expiry_is_no_failure, message.drain_parts or 1
+        return from_message(cls, message, expiry_is_failure=is_failure, drain_parts=parts)

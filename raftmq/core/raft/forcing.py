@@ -1,0 +1,78 @@
+"""Going on without a majority, where most replicas of a group are lost for good. Nothing else comes through here.
+
+Raft cannot tell a majority that is lost from one that is cut off; the operator who orders this can, and answers for it.
+Two steps, each of them durable before the next:
+
+    1.  every replica that is left *stands back* in a new term above all that any of them knows: it is suspect from
+        then on, neither votes nor stands, and takes nothing from a leader of an older term
+    2.  the one with the most complete log *leads alone* in that very term: it appends a configuration in which it is
+        the only voter, and the others that are left learn
+
+**Nothing that was committed and is still held by a replica is lost.** The most complete log is the one with the highest
+last term, and the longest of those. Let an entry be committed in term t, and be held by a replica that is left, whose
+last term is then at least t. If the chosen log ends in a higher term u, then its prefix is that of the leader of u, who
+had every entry that was committed before u (Leader Completeness), and so has the chosen one. If it ends in the same
+term, both are prefixes of one leader's log, and the chosen one is the longer. What the chosen log has beyond the old
+commit index becomes committed: it may have been acknowledged.
+
+**One history goes on.** In step 1 each replica enters the new term at most once, and step 2 is refused anywhere but in
+that term, and after any replica has led in it: so at most one leads. The terms of a recovery are an *era* of their own,
+with a part for each node, so that even two recoveries that knew nothing of each other have no term in common. The
+others that are left can form no other majority: not among themselves, nor with lost ones that come back, because a
+suspect gives no vote until it has verified its log up to an entry that a leader of the new term, or a later one, has
+committed. From then on its log ends in the new era, and it refuses its vote to any log that does not. What they held
+and the chosen one did not is overwritten: by the above it was not committed.
+
+**What this cannot prevent** is that lost replicas, which were a majority, come back together where none of the others
+reaches them. They know nothing of all this, and go on as before. The operator has to see that they do not.
+"""
+
+from __future__ import annotations
+
+from raftmq.common.ids import ReplicaId, Term, Tick
+from raftmq.core.raft.core import Core
+from raftmq.core.raft.errors import MembershipRefused
+from raftmq.core.raft.leader import Leader
+from raftmq.core.raft.types import Membership
+
+ERA = 1 << 20
+"""Terms in an era: more elections than a group has between two recoveries, or than lost replicas held by themselves."""
+_PART = 1 << 10
+"""Of them, for each node."""
+
+
+def era(term: Term) -> int:
+    """How many recoveries went before this term."""
+    return term // ERA
+
+
+def next_era(newest: Term, leader: ReplicaId) -> Term:
+    """The term in which `leader` is to lead alone. `newest`: the highest that any replica which is left knows."""
+    return Term((era(newest) + 1) * ERA + leader.node * _PART % ERA)
+
+
+class Forcing:
+    """The part of ``RaftNode`` that does it."""
+
+    _core: Core
+
+    def stand_back(self, term: Term, now: Tick) -> None:
+        """Step 1. Raises MembershipRefused where this replica knows of `term`, or of a later one."""
+        core = self._core
+        core.advance_clock(now)
+        if term <= core.term:
+            raise MembershipRefused(f"term {core.term} has begun here, {term} is to be a new one")
+        core.roles.follow(term=term)
+        core.suspect = True
+
+    def lead_alone(self, term: Term, learners: frozenset[ReplicaId], now: Tick) -> None:
+        """Step 2, once every replica that is left has stood back in `term` durably. Raises MembershipRefused."""
+        core = self._core
+        core.advance_clock(now)
+        if core.term != term or not core.suspect or core.hard_state.vote is not None or core.leader is not None:
+            raise MembershipRefused(f"this replica does not stand back in term {term}, or there is a leader in it")
+        core.suspect = False
+        core.vote_for(core.me)
+        core.roles.lead()
+        assert isinstance(core.role, Leader)
+        core.role.force_membership(Membership(frozenset({core.me}), learners=learners - {core.me}))

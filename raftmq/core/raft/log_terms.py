@@ -1,0 +1,217 @@
+"""The log as the core knows it: which term each index has. No entries, no sizes, no payloads.
+
+Terms never fall along a log, so a handful of *runs* (term, first index) says all there is:
+
+    index   start-1 | start ...                         last
+    term        2   |   2   2   2   4   4   4   4   7   7
+    runs              (2, start)  (4, start+3)    (7, start+7)
+
+The entry before ``start`` is gone, but its term is kept: the first append after a compaction is checked
+against it.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from raftmq.common.ids import LogIndex, Term
+
+
+class LogTerms:
+    """Term runs over ``start`` .. ``last``; empty when ``last == start - 1``."""
+
+    __slots__ = ("_firsts", "_terms", "last", "start", "start_term")
+
+    def __init__(
+        self,
+        start: LogIndex = LogIndex(1),
+        start_term: Term = Term(0),
+        last: LogIndex = LogIndex(0),
+        runs: Iterable[tuple[Term, LogIndex]] = (),
+    ) -> None:
+        self.start = start
+        self.start_term = start_term
+        self.last = last
+        # Invariant: both ascend strictly, _firsts[0] == start, and both are empty iff the log is.
+        self._terms = [term for term, _ in runs]
+        self._firsts = [first for _, first in runs]
+        assert last >= start - 1, f"log ends at {last}, before its start {start}"
+        assert bool(self._firsts) == (last >= start), "runs must cover exactly the log"
+        assert not self._firsts or (self._firsts[0] == start and self._firsts[-1] <= last)
+        assert all(a < b for a, b in zip(self._firsts, self._firsts[1:], strict=False))
+        assert all(a < b for a, b in zip([start_term - 1, *self._terms], self._terms, strict=False))
+
+    @property
+    def last_term(self) -> Term:
+        return self._terms[-1] if self._terms else self.start_term
+
+    def term_at(self, index: LogIndex) -> Term | None:
+        """The term of the entry at `index`, from ``start - 1`` to ``last``; None outside."""
+        if index == self.start - 1:
+            return self.start_term
+        if not self.start <= index <= self.last:
+            return None
+        return self._terms[bisect_right(self._firsts, index) - 1]
+
+    def matches(self, index: LogIndex, term: Term) -> bool:
+        """Whether the entry at `index` is here and has `term`: then both logs agree up to it (Raft, 5.3)."""
+        return self.term_at(index) == term
+
+    def is_up_to_date(self, last_index: LogIndex, last_term: Term) -> bool:
+        """Whether a log that ends so is at least as up to date as this one (Raft, section 5.4.1)."""
+        return (last_term, last_index) >= (self.last_term, self.last)
+
+    def append(self, index: LogIndex, term: Term) -> None:
+        """Add the entry at `index`, which must be the next one, and whose term must not be lower."""
+        assert index == self.last + 1, f"append at {index} after {self.last}"
+        assert term >= self.last_term, f"term {term} after {self.last_term}"
+        if not self._terms or term > self._terms[-1]:
+            self._terms.append(term)
+            self._firsts.append(index)
+        self.last = index
+
+    def truncate(self, index: LogIndex) -> None:
+        """Remove every entry at or after `index` (which must be in the log)."""
+        assert self.start <= index <= self.last, f"truncate {index} of {self.start}..{self.last}"
+        self.last = LogIndex(index - 1)
+        while self._firsts and self._firsts[-1] > self.last:
+            self._firsts.pop()
+            self._terms.pop()
+
+    def compact(self, start: LogIndex) -> None:
+        """Forget every entry below `start`; at most ``last + 1``. Does nothing when they are gone already."""
+        if start <= self.start:
+            return
+        before = self.term_at(LogIndex(start - 1))
+        assert before is not None, f"compact to {start} of {self.start}..{self.last}"
+        kept = bisect_right(self._firsts, start) - 1
+        self.start, self.start_term = start, before
+        if start > self.last:
+            self._firsts, self._terms = [], []
+            return
+        del self._firsts[:kept], self._terms[:kept]
+        self._firsts[0] = start
+
+    def reset(self, index: LogIndex, term: Term) -> None:
+        """Start over, empty, after a snapshot that ends with (`index`, `term`)."""
+        self.start, self.start_term, self.last = LogIndex(index + 1), term, index
+        self._firsts, self._terms = [], []
+
+    def runs_between(self, first: LogIndex, last: LogIndex) -> tuple[tuple[Term, LogIndex], ...]:
+        """The runs that cover `first` .. `last`; the first of them is cut to begin at `first`."""
+        if last < first:
+            return ()
+        assert self.start <= first <= last <= self.last, f"{first}..{last} of {self.start}..{self.last}"
+        low = bisect_right(self._firsts, first) - 1
+        high = bisect_right(self._firsts, last)
+        firsts = [first, *self._firsts[low + 1 : high]]
+        return tuple(zip(self._terms[low:high], firsts, strict=True))
+
+    def conflict_hint(self, index: LogIndex, term: Term) -> tuple[LogIndex, Term]:
+        """The largest index at or below `index` where a log with `term` at `index` may still agree with this one.
+
+        Terms never fall along a log, so the other log has nothing above `term` at or below `index`: wherever
+        this log has a higher term there, the two differ, and whole runs are skipped at once (Raft, end of
+        section 5.3). What is before ``start`` is committed, so the search ends at ``start - 1``.
+        """
+        at = min(index, self.last)
+        run = bisect_right(self._firsts, at) - 1
+        while run >= 0 and self._terms[run] > term:
+            at = LogIndex(self._firsts[run] - 1)
+            run -= 1
+        at = LogIndex(max(at, self.start - 1))
+        found = self.term_at(at)
+        assert found is not None
+        return at, found
+
+
+@dataclass(slots=True)
+class _Mark:
+    term: Term
+    index: LogIndex
+    durable_to: LogIndex
+    """What the mark is worth. Invariant: <= index, and never touched by a truncation since."""
+    count: int = 1
+    """How many Readies in a row had this very mark (an idle group must not gather marks)."""
+
+
+class Durability:
+    """What of this replica's log is on disk, by marks that come back late.
+
+    Every Ready is handed out with a mark: the term it was issued in and the last index of the log after it. When its
+    batch is durable the mark comes back. By then the log may have changed:
+
+        Ready A   term 3, entries ..10         mark (3, 10)   written, sync under way
+        truncate from 8, append 8' 9' 10'                     by another leader
+        mark (3, 10) comes back                               10 is durable; 10' is not
+
+    Taking the mark at its word would call 10' durable, and a leader that counts itself (or a checker that trusts it)
+    would be wrong. Comparing the term at the index is not enough either: a later leader may bring back an entry with
+    the very index and term that were cut before (A, B, A), which is in the log but not yet on disk again. So the marks
+    that are under way are kept, and a truncation lowers every one of them: a mark then claims exactly what has been in
+    the log, untouched, ever since it was issued.
+
+    Marks come back in the order of the Readies, and two of them may look alike: (3, 10) before the truncation and (3,
+    10) after it. So each one counts, even of a Ready that had nothing to write, and the oldest that fits is meant. A
+    host that leaves out the marks of Readies that had nothing to write says so: otherwise an older mark than the one
+    meant may be found, which claims less, and an idle replica would take that for the truth until the next entry. A
+    mark that is not under way says nothing new and is ignored.
+
+    The persisted index and the newest durable term, from the marks that came back.
+    """
+
+    __slots__ = ("_under_way", "index", "term")
+
+    def __init__(self, term: Term, index: LogIndex) -> None:
+        self.term = term
+        self.index = index
+        self._under_way: deque[_Mark] = deque()
+
+    @property
+    def under_way(self) -> int:
+        """How many different marks are under way."""
+        return len(self._under_way)
+
+    def issue(self, term: Term, last: LogIndex) -> None:
+        """A Ready goes out with this mark."""
+        newest = self._under_way[-1] if self._under_way else None
+        if newest is not None and (newest.term, newest.index, newest.durable_to) == (term, last, last):
+            newest.count += 1
+        else:
+            self._under_way.append(_Mark(term, last, last))
+
+    def withdraw(self) -> None:
+        """The mark that was issued last will not come back."""
+        newest = self._under_way[-1]
+        newest.count -= 1
+        if newest.count == 0:
+            self._under_way.pop()
+
+    def truncated(self, index: LogIndex) -> None:
+        """Entries at or after `index` have left the log: no mark issued so far speaks for them any more."""
+        kept = LogIndex(index - 1)
+        self.index = min(self.index, kept)
+        for mark in self._under_way:
+            mark.durable_to = min(mark.durable_to, kept)
+
+    def persisted(self, term: Term, index: LogIndex) -> bool:
+        """A mark came back. Returns whether it was one that is under way (the oldest such one is meant)."""
+        position = next((n for n, m in enumerate(self._under_way) if (m.term, m.index) == (term, index)), None)
+        if position is None:
+            return False
+        for _ in range(position):
+            self._under_way.popleft()
+        mark = self._under_way[0]
+        mark.count -= 1
+        if mark.count == 0:
+            self._under_way.popleft()
+        self.term = max(self.term, mark.term)
+        self.index = max(self.index, mark.durable_to)
+        return True
+
+    def snapshot(self, index: LogIndex) -> None:
+        """Everything up to `index` is durable by other means."""
+        self.index = max(self.index, index)

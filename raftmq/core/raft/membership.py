@@ -1,0 +1,161 @@
+"""Configurations: how one follows another, and which one holds at an index.
+
+    stable --(one voter more or less, or learners only)--> stable
+    stable --(anything else)--> joint --(leave, proposed by the leader by itself)--> stable
+
+A configuration is in force from the moment it is appended, committed or not (dissertation, section 4.1); when
+its entry is truncated, the one before holds again. A change may begin only when the previous one is committed
+and the leader has committed an entry of its own term: without the latter, single-server changes proposed by
+two leaders in turn can give two disjoint majorities.
+
+Majorities, simple and joint (Raft, section 6): of numbers, and of votes.
+
+A joint configuration decides only what both of its halves decide. An empty half decides nothing; ``outgoing``
+is empty exactly when a configuration is not joint, and then there is one half.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Mapping
+from enum import Enum
+
+from raftmq.common.ids import LogIndex, ReplicaId
+from raftmq.core.raft.errors import MembershipRefused
+from raftmq.core.raft.types import Membership
+
+
+class VoteResult(Enum):
+    """What a set of votes amounts to so far."""
+
+    WON = "won"
+    LOST = "lost"
+    PENDING = "pending"
+
+
+def halves(membership: Membership) -> tuple[frozenset[ReplicaId], ...]:
+    """The sets of voters each of which must agree."""
+    return (membership.voters, membership.outgoing) if membership.is_joint else (membership.voters,)
+
+
+def majority(voters: int) -> int:
+    """How many of so many are needed to decide: the least number of which any two choices overlap."""
+    return voters // 2 + 1
+
+
+def quorum_value(membership: Membership, value_of: Callable[[ReplicaId], int]) -> int | None:
+    """The largest number that a quorum has reached. None: there are no voters.
+
+    Of match indexes this is the index that is safe to commit; of contact ticks, when a quorum was last heard;
+    of acknowledged rounds, the last read round that a quorum confirmed.
+    """
+    lowest: int | None = None
+    for voters in halves(membership):
+        if not voters:
+            return None
+        reached = sorted(map(value_of, voters), reverse=True)[majority(len(voters)) - 1]
+        lowest = reached if lowest is None else min(lowest, reached)
+    return lowest
+
+
+def vote_result(membership: Membership, votes: Mapping[ReplicaId, bool]) -> VoteResult:
+    """WON when every half has a majority of yes, LOST when some half can no longer get one."""
+    results = [_half_result(voters, votes) for voters in halves(membership)]
+    if VoteResult.LOST in results:
+        return VoteResult.LOST
+    return VoteResult.PENDING if VoteResult.PENDING in results else VoteResult.WON
+
+
+def _half_result(voters: frozenset[ReplicaId], votes: Mapping[ReplicaId, bool]) -> VoteResult:
+    if not voters:
+        return VoteResult.LOST
+    yes = sum(votes.get(voter) is True for voter in voters)
+    no = sum(votes.get(voter) is False for voter in voters)
+    if yes >= majority(len(voters)):
+        return VoteResult.WON
+    return VoteResult.LOST if len(voters) - no < majority(len(voters)) else VoteResult.PENDING
+
+
+def first_step(current: Membership, target: Membership) -> Membership:
+    """The configuration to append now in order to get from `current` to `target`.
+
+    It is `target` itself when at most one voter is added or removed: any majority of the one then meets any
+    majority of the other. Else it is the joint configuration of both. Raises MembershipRefused.
+    """
+    if current.is_joint:
+        raise MembershipRefused("a joint configuration is in force: its second half comes first")
+    if target.is_joint or not target.voters:
+        raise MembershipRefused("the target must be a plain configuration with at least one voter")
+    if target == current:
+        raise MembershipRefused("the target is the present configuration")
+    if len(current.voters ^ target.voters) <= 1:
+        return target
+    if target.learners & current.voters:
+        # A joint entry has no place to remember who is to become a learner when it is left.
+        raise MembershipRefused("a voter becomes a learner in a change of its own, not in a joint one")
+    return Membership(voters=target.voters, outgoing=current.voters, learners=target.learners)
+
+
+def leave(joint: Membership) -> Membership:
+    """The second half of a joint change: the incoming voters alone."""
+    assert joint.is_joint, "only a joint configuration can be left"
+    return Membership(voters=joint.voters, learners=joint.learners)
+
+
+class MembershipLog:
+    """The configurations of the log: the newest applied one, and every later one, by index."""
+
+    __slots__ = ("_indexes", "_memberships")
+
+    def __init__(self, memberships: Iterable[tuple[LogIndex, Membership]]) -> None:
+        pairs = list(memberships)
+        assert pairs, "a replica knows at least the configuration it was created with"
+        # Invariant: _indexes ascend strictly; never empty.
+        self._indexes = [index for index, _ in pairs]
+        self._memberships = [membership for _, membership in pairs]
+        assert all(a < b for a, b in zip(self._indexes, self._indexes[1:], strict=False))
+
+    @property
+    def current(self) -> Membership:
+        return self._memberships[-1]
+
+    @property
+    def current_index(self) -> LogIndex:
+        return self._indexes[-1]
+
+    @property
+    def oldest(self) -> Membership:
+        """The newest applied one."""
+        return self._memberships[0]
+
+    def at(self, index: LogIndex) -> Membership | None:
+        """The configuration in force at `index`. None: it was dropped."""
+        position = bisect_right(self._indexes, index) - 1
+        return self._memberships[position] if position >= 0 else None
+
+    def since(self, index: LogIndex) -> list[Membership]:
+        """The configuration in force at `index`, and every later one."""
+        return self._memberships[max(bisect_right(self._indexes, index) - 1, 0) :]
+
+    def append(self, index: LogIndex, membership: Membership) -> None:
+        assert index > self._indexes[-1]
+        self._indexes.append(index)
+        self._memberships.append(membership)
+
+    def truncate(self, index: LogIndex) -> bool:
+        """Roll back every configuration at or after `index`. Returns whether there was one."""
+        before = len(self._indexes)
+        while len(self._indexes) > 1 and self._indexes[-1] >= index:
+            self._indexes.pop()
+            self._memberships.pop()
+        return len(self._indexes) < before
+
+    def drop_below(self, index: LogIndex) -> None:
+        """Forget what was in force before `index`; the configuration at `index` stays."""
+        position = bisect_right(self._indexes, index) - 1
+        if position > 0:
+            del self._indexes[:position], self._memberships[:position]
+
+    def reset(self, index: LogIndex, membership: Membership) -> None:
+        """Start over from a snapshot."""
+        self._indexes, self._memberships = [index], [membership]

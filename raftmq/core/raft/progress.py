@@ -1,0 +1,441 @@
+"""The leader's view of one other member, and the only place where it changes.
+
+               accepted reply                     next_index < log start
+    PROBE --------------------------> REPLICATE    (both) ---------------> SNAPSHOT
+      ^                                   |                                   |
+      |        rejected, restarted        |                                   |
+      +-----------------------------------+                                   |
+      +-----------------------------------------------------------------------+
+                            reply reaches the snapshot
+
+PROBE       where the logs agree is not known: one message at a time, then wait for its answer. The first one
+            carries entries; when it stays unanswered the repetitions are empty, and come after two, four and eight
+            times the wait, up to an election timeout, so that a dead member costs little.
+REPLICATE   optimistic: messages follow each other without waiting, as long as the window has room, in messages
+            and in bytes (dissertation, section 10.2.1). Silence does not show that they were lost: on a slow link
+            they are still in flight. So when the window stalls, the leader sends an empty append behind them. A member
+            that has them all accepts it, which also replaces lost replies. Any other member rejects it, and only then
+            are entries sent again.
+SNAPSHOT    nothing is appended until the member says that it holds the snapshot; the order is repeated.
+
+A message may be lost without a trace, so each state has a moment at which it tries again (``retry_at``).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from enum import Enum
+
+from raftmq.common.ids import LogIndex, ReplicaId, Tick
+from raftmq.core.raft.config import RaftConfig
+from raftmq.core.raft.core import Core
+from raftmq.core.raft.messages import AppendEntries, AppendOrder, Heartbeat, InstallSnapshot
+from raftmq.core.raft.types import Entry, PeerStatus, SnapshotMeta
+
+
+class ProgressState(Enum):
+    PROBE = "probe"
+    REPLICATE = "replicate"
+    SNAPSHOT = "snapshot"
+
+
+@dataclass(slots=True)
+class Progress:
+    """Invariants: ``match_index < next_index``; ``match_index`` never falls; the window is empty unless REPLICATE.
+
+    What a member acknowledged in this term stays true in this term: it was durable when it said so, and a
+    follower never truncates what it holds in common with its leader. A disk that lost it is another replica, or
+    is suspect and comes back with a higher term, which ends this leader's. A replica that is removed and comes back to
+    the same disk, empty, within the term is named like the one before: it is admitted anew, with a progress of its own,
+    and only answers to messages of this ``admission`` count for it. That must be the leader's number, and not one that
+    the replica gives itself: an answer of the one before may be all that has been heard when it is looked at, and
+    whatever lowered the match index later, an entry could have been committed by then.
+    """
+
+    config: RaftConfig
+    next_index: LogIndex
+    contact: Tick
+    """When it last answered in this term (as seen by the core alone)."""
+    stretched: Callable[[int], int] = int
+    """How long a wait has to be now, given its length where no node is late: see ``Core.stretched``."""
+    admission: int = 0
+    """Counts the newcomers of this term; 0: a member since the leader was elected."""
+    match_index: LogIndex = LogIndex(0)
+    state: ProgressState = ProgressState.PROBE
+    suspect: bool = False
+    """Not to be counted as in sync: it called itself suspect, or its process is new and has not said a word yet."""
+    _cleared: bool = False
+    pending_snapshot: LogIndex = LogIndex(0)
+    commit_known: LogIndex = LogIndex(0)
+    """The commit index that the member has confirmed."""
+    round_acked: int = 0
+    """The newest read round that it answered."""
+    _commit_sent: LogIndex = LogIndex(0)
+    _window: deque[tuple[LogIndex, int]] = field(default_factory=deque)
+    _window_bytes: int = 0
+    _waiting_since: Tick | None = None
+    """PROBE, SNAPSHOT: when the message that waits for an answer was sent. None: free to send, or to be repeated."""
+    _ordered_at: Tick = Tick(0)
+    """SNAPSHOT: when the order was sent last."""
+    _unanswered: int = 0
+    """PROBE: so many probes in a row got no answer in time. REPLICATE: so many loss checks did."""
+    _is_loss_check_due: bool = False
+    """REPLICATE: the window has stalled, and one more append must follow it even if it is full."""
+    _notified_at: Tick = Tick(0)
+    _notify_due: Tick | None = None
+    """REPLICATE: until then a new commit index waits for entries to travel with. None: it does not wait."""
+    _entries_sent_at: Tick = Tick(0)
+    _moved_at: Tick = Tick(0)
+    """REPLICATE: when the window was last empty, last got shorter, or was last checked for a loss."""
+
+    # -- questions -----------------------------------------------------------------------------------------------
+
+    def may_send(self, last: LogIndex, commit: LogIndex, now: Tick) -> bool:
+        """Whether a message to this member is due now, given the end of the log and the commit index."""
+        if self.state is ProgressState.SNAPSHOT:
+            return False
+        if self.state is ProgressState.PROBE:
+            return self._waiting_since is None
+        if self._is_loss_check_due:
+            return True
+        if self.next_index <= last:
+            return not self.window_full
+        return self._is_behind(commit) and (self._notify_due is None or now >= self._notify_due)
+
+    def _is_behind(self, commit: LogIndex) -> bool:
+        return self._commit_sent < min(commit, self.next_index - 1)
+
+    @property
+    def _interval(self) -> int:
+        return self.stretched(self.config.heartbeat_interval)
+
+    @property
+    def _timeout(self) -> int:
+        return self.stretched(self.config.election_timeout)
+
+    @property
+    def window_full(self) -> bool:
+        return (
+            len(self._window) >= self.config.max_inflight_messages
+            or self._window_bytes >= self.config.max_inflight_bytes
+        )
+
+    @property
+    def wants_entries(self) -> bool:
+        """False for the repetition of an unanswered probe, and for a loss check."""
+        return not (self._unanswered if self.state is ProgressState.PROBE else self._is_loss_check_due)
+
+    @property
+    def _loss_check_at(self) -> Tick:
+        """The first check is due after half an election timeout, and each further one after a whole timeout."""
+        return Tick(self._moved_at + (self._timeout if self._unanswered else self._timeout // 2))
+
+    def retry_at(self, commit: LogIndex) -> Tick | None:
+        """When ``retry`` has something to do. None: nothing waits for an answer."""
+        if self.state is ProgressState.SNAPSHOT:
+            return self._ordered_at if self._waiting_since is None else Tick(self._waiting_since + self._timeout)
+        if self.state is ProgressState.PROBE:
+            if self._waiting_since is None:
+                return None
+            return Tick(self._waiting_since + min(self._interval << min(self._unanswered, 16), self._timeout))
+        due = [self._loss_check_at] if self._window else []
+        if not self._window and self._notify_due is not None and self._is_behind(commit):
+            due.append(self._notify_due)
+        if self.commit_known < min(commit, self._commit_sent):
+            due.append(Tick(self._notified_at + self._interval))
+        return min(due, default=None)
+
+    def status(self, is_learner: bool) -> PeerStatus:
+        return PeerStatus(
+            match_index=self.match_index,
+            next_index=self.next_index,
+            state=self.state.value,
+            in_flight=len(self._window),
+            suspect=self.suspect,
+            is_learner=is_learner,
+        )
+
+    # -- what was sent -------------------------------------------------------------------------------------------
+
+    def sent(self, last: LogIndex, size: int, commit: LogIndex, now: Tick) -> None:
+        """A message left whose last entry is `last` (``next_index - 1`` if it is empty), of `size` bytes."""
+        assert last >= self.next_index - 1, "entries are sent in order"
+        assert self.state is not ProgressState.SNAPSHOT, "nothing is appended under a snapshot"
+        self._is_loss_check_due = False
+        notified = LogIndex(min(commit, last))
+        if notified > self._commit_sent:
+            self._commit_sent, self._notified_at, self._notify_due = notified, now, None
+        if self.state is ProgressState.PROBE:
+            self._waiting_since = now
+        elif last >= self.next_index:
+            if not self._window:
+                self._moved_at = now
+            self._entries_sent_at = now
+            self._window.append((last, size))
+            self._window_bytes += size
+            self.next_index = LogIndex(last + 1)
+
+    def snapshot_ordered(self, index: LogIndex, now: Tick) -> None:
+        """The member needs a snapshot, and was told to fetch the one at `index`."""
+        self._enter(ProgressState.SNAPSHOT)
+        self.pending_snapshot = index
+        self._waiting_since = self._ordered_at = now
+
+    # -- what came back ------------------------------------------------------------------------------------------
+
+    def heard(self, now: Tick) -> None:
+        self.contact = max(self.contact, now)
+
+    def accepted(self, match: LogIndex, log_start: LogIndex, now: Tick) -> bool:
+        """It holds the log up to `match`. Returns whether ``match_index`` rose; an older claim changes nothing."""
+        if match < self.match_index:
+            return False
+        rose = match > self.match_index
+        self.match_index = match
+        self.next_index = max(self.next_index, LogIndex(match + 1))
+        if self.state is ProgressState.REPLICATE:
+            self._free(now)
+        elif self.state is ProgressState.PROBE:
+            self._enter(ProgressState.REPLICATE)
+            self.next_index = LogIndex(match + 1)
+        elif match >= self.pending_snapshot or match + 1 >= log_start:
+            self._enter(ProgressState.PROBE)
+            self.next_index = LogIndex(match + 1)
+        return rose
+
+    def rejected(self, prev: LogIndex, agreed: LogIndex) -> bool:
+        """It refused entries after `prev`; the logs may agree at `agreed`. Returns whether that changed anything."""
+        if self.state is ProgressState.SNAPSHOT or prev <= self.match_index:
+            return False
+        if self.state is ProgressState.PROBE and prev != self.next_index - 1:
+            return False
+        if self.state is ProgressState.REPLICATE and prev >= self.next_index:
+            return False
+        self._enter(ProgressState.PROBE)
+        self.next_index = LogIndex(max(min(agreed + 1, prev), self.match_index + 1))
+        return True
+
+    def reported(self, suspect: bool) -> None:
+        """It called itself suspect or not. Once cleared it stays so in this term, whatever comes in late."""
+        self._cleared = self._cleared or not suspect
+        self.suspect = not self._cleared
+
+    def committed(self, now: Tick) -> None:
+        """The commit index rose. With the next entries it costs nothing to send; alone it costs a message and its
+        answer.
+
+        A producer that waits for each acknowledgement sends its next record in about the time that the last one took to
+        its commit, so the new index waits for twice that: longer where the cluster is slow, which extra messages would
+        make slower still. It waits a heartbeat interval at most.
+        """
+        if self._notify_due is None and self.state is ProgressState.REPLICATE:
+            delay = self.config.commit_notify_delay
+            if delay:
+                delay = max(delay, min(2 * (now - self._entries_sent_at), self.config.heartbeat_interval))
+            self._notify_due = Tick(now + delay)
+
+    def confirmed_commit(self, commit: LogIndex) -> None:
+        self.commit_known = max(self.commit_known, commit)
+
+    def confirmed_round(self, number: int) -> None:
+        self.round_acked = max(self.round_acked, number)
+
+    # -- starting over -------------------------------------------------------------------------------------------
+
+    def new_process(self) -> None:
+        """Another process speaks for it. What the one before acknowledged still counts towards the commit index, but
+        whether it is all there this one must say first: its disk may have lost something while it was down.
+        """
+        self.restart()
+        self.suspect, self._cleared = True, False
+
+    def restart(self) -> None:
+        """Nothing that is under way is counted on any more; what was acknowledged still is."""
+        if self.state is ProgressState.REPLICATE:
+            self._enter(ProgressState.PROBE)
+            self.next_index = LogIndex(self.match_index + 1)
+        self._waiting_since = None
+        self._unanswered = 0
+
+    def poke(self) -> None:
+        """Make one message available at once: the member has shown that it does not know its leader."""
+        self._waiting_since = None
+        self._commit_sent = min(self._commit_sent, self.commit_known)
+        if self.state is ProgressState.REPLICATE and not self._window:
+            self.restart()
+
+    def retry(self, commit: LogIndex, now: Tick) -> bool:
+        """At ``retry_at``: give up waiting. Returns whether something became available."""
+        at = self.retry_at(commit)
+        if at is None or now < at:
+            return False
+        if self.state is not ProgressState.REPLICATE:
+            self._unanswered += 1
+            self._waiting_since = None
+        elif self._window and now >= self._loss_check_at:
+            self._is_loss_check_due, self._moved_at = True, now
+            self._unanswered += 1
+        elif self.commit_known < self._commit_sent and now >= self._notified_at + self.stretched(
+            self.config.heartbeat_interval
+        ):
+            self._commit_sent = self.commit_known
+        return True
+
+    @property
+    def snapshot_due(self) -> bool:
+        """SNAPSHOT: the order stayed unanswered and is to be repeated."""
+        return self.state is ProgressState.SNAPSHOT and self._waiting_since is None
+
+    def _free(self, now: Tick) -> None:
+        while self._window and self._window[0][0] <= self.match_index:
+            self._window_bytes -= self._window.popleft()[1]
+            self._moved_at, self._unanswered, self._is_loss_check_due = now, 0, False
+
+    def _enter(self, state: ProgressState) -> None:
+        self.state = state
+        self._window.clear()
+        self._window_bytes = 0
+        self._waiting_since = None
+        self._unanswered = 0
+        self._is_loss_check_due = False
+        self.pending_snapshot = LogIndex(0)
+        self._commit_sent = min(self._commit_sent, self.commit_known)
+        self._notify_due = None
+
+
+class ProgressTracker:
+    """What a leader sends to its members: append orders, heartbeats, orders to fetch a snapshot, and repetitions.
+
+    The members of one leader's term, each with its progress.
+    """
+
+    __slots__ = ("_admissions", "_core", "_progress")
+
+    def __init__(self, core: Core) -> None:
+        self._core = core
+        # Invariant: exactly the members of the present configuration but this replica, in order of their ids.
+        self._progress: dict[ReplicaId, Progress] = {}
+        self._admissions = -1
+
+    def membership_changed(self) -> None:
+        """Newcomers are probed at the end of the log; they say themselves how far back it must go."""
+        core, known = self._core, self._progress
+        self._admissions += 1  # the first time these are no newcomers: all of them have number 0
+        self._progress = {
+            member: known.get(member)
+            or Progress(core.config, LogIndex(core.log.last + 1), core.now, core.stretched, admission=self._admissions)
+            for member in core.others(core.membership.all)
+        }
+
+    def get(self, member: ReplicaId) -> Progress | None:
+        return self._progress.get(member)
+
+    def items(self) -> Iterator[tuple[ReplicaId, Progress]]:
+        return iter(self._progress.items())
+
+    # -- appends: ordered here, filled and sent by the host ------------------------------------------------------
+
+    def targets(self) -> list[ReplicaId]:
+        log, commit, now = self._core.log, self._core.commit_index, self._core.now
+        return [member for member, p in self.items() if p.may_send(log.last, commit, now)]
+
+    def next_append(self, member: ReplicaId, bare: bool) -> AppendOrder | None:
+        """The next message for `member`. One that needs what the log no longer has is told to fetch a snapshot.
+        ``bare``: as if the log ended where the member is."""
+        core, progress = self._core, self._progress.get(member)
+        if progress is None:
+            return None
+        first = progress.next_index
+        prev = LogIndex(first - 1)
+        end = prev if bare else core.log.last
+        if not progress.may_send(end, core.commit_index, core.now):
+            return None
+        prev_term = core.log.term_at(prev)
+        if prev_term is None:
+            self._order_snapshot(member, progress)
+            return None
+        last = end if progress.wants_entries else prev
+        return AppendOrder(
+            target=member,
+            term=core.term,
+            prev_index=prev,
+            prev_term=prev_term,
+            first=first,
+            last=last,
+            runs=core.log.runs_between(first, last),
+            max_bytes=core.config.max_append_bytes,
+            commit_index=core.commit_index,
+        )
+
+    def committed(self) -> None:
+        """The commit index rose."""
+        for progress in self._progress.values():
+            progress.committed(self._core.now)
+
+    def sent(self, order: AppendOrder, entries: tuple[Entry, ...]) -> AppendEntries:
+        """The host has filled `order` with `entries` (all of the range or its beginning)."""
+        core, progress = self._core, self._progress[order.target]
+        last = LogIndex(order.prev_index + len(entries))
+        assert (order.term, order.first) == (core.term, progress.next_index), "the order is out of date"
+        assert bool(entries) == (order.first <= order.last), "an order is filled with one entry at least"
+        assert last <= order.last, "more entries than were ordered"
+        for index, entry in enumerate(entries, order.first):
+            assert entry.index == index, f"expected entry {index}, got {entry.index}"
+            assert core.log.matches(entry.index, entry.term), f"entry {index} is of another log"
+        progress.sent(last, sum(entry.size for entry in entries), order.commit_index, core.now)
+        return AppendEntries(
+            core.me,
+            order.target,
+            core.term,
+            order.prev_index,
+            order.prev_term,
+            entries,
+            order.commit_index,
+            progress.admission,
+        )
+
+    # -- snapshots -----------------------------------------------------------------------------------------------
+
+    def _order_snapshot(self, member: ReplicaId, progress: Progress) -> None:
+        """Name what this replica can vouch for: its applied state. The bytes may come from any member."""
+        core = self._core
+        index = core.applied_index
+        term, membership = core.log.term_at(index), core.memberships.at(index)
+        if term is None or membership is None:
+            return  # right after a restart the applied state is older than what is known of it: it catches up
+        progress.snapshot_ordered(index, core.now)
+        meta = SnapshotMeta(index, term, membership)
+        core.send_now(InstallSnapshot(core.me, member, core.term, meta, progress.admission))
+
+    # -- time ----------------------------------------------------------------------------------------------------
+
+    def retry_at(self) -> Tick | None:
+        commit = self._core.commit_index
+        due = [progress.retry_at(commit) for progress in self._progress.values()]
+        return min([at for at in due if at is not None], default=None)
+
+    @property
+    def snapshot_due(self) -> bool:
+        """A member's order to fetch a snapshot is to be repeated, at the next ``retry``."""
+        return any(progress.snapshot_due for progress in self._progress.values())
+
+    def retry(self) -> bool:
+        """Give up waiting for answers that are overdue. Returns whether there is something to append."""
+        core, found = self._core, False
+        for member, progress in self.items():
+            found |= progress.retry(core.commit_index, core.now)
+            if progress.snapshot_due:
+                self._order_snapshot(member, progress)
+        return found
+
+    def heartbeat(self, round_number: int, unanswered_only: bool = False) -> None:
+        """Tell every member that its leader lives. The commit index is capped by what the member acknowledged:
+        beyond that, what it holds may not be the leader's log."""
+        core = self._core
+        for member, progress in self.items():
+            if unanswered_only and progress.round_acked >= round_number:
+                continue
+            commit = LogIndex(min(core.commit_index, progress.match_index))
+            core.send_now(Heartbeat(core.me, member, core.term, commit, round_number))

@@ -1,0 +1,172 @@
+"""Answering requests for votes: the same in every role.
+
+A vote is refused without a further look while this replica knows a live leader: one that was heard within the
+minimum election timeout (dissertation, sections 4.2.3 and 6.4). Neither a replica that was cut off, nor one
+that was removed and does not know it, can then depose a working leader. Only the leader's own order to take
+over gets past that. A leader is its own live leader: if its quorum were gone it would have stepped down.
+
+Standing for election: first asking whether it could be won (pre-vote), then for real (Raft, section 5.2).
+"""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from raftmq.common.ids import ReplicaId, Term, Tick
+from raftmq.core.raft.core import Core, Handlers, RoleBehaviour
+from raftmq.core.raft.membership import VoteResult, vote_result
+from raftmq.core.raft.messages import AppendEntries, Heartbeat, InstallSnapshot, Message, RequestVote, VoteReply
+from raftmq.core.raft.types import Role
+
+
+def answer(core: Core, request: RequestVote) -> None:
+    """Grant or refuse. A pre-vote changes neither term nor vote here, whatever the answer."""
+    if request.pre_vote:
+        _answer_pre_vote(core, request)
+        return
+    if request.term > core.term and (request.transfer or not knows_live_leader(core)):
+        core.roles.follow(term=request.term)
+    granted = (
+        request.term == core.term
+        and not core.suspect
+        and core.leader is None
+        and core.hard_state.vote in (None, request.source)
+        and core.log.is_up_to_date(request.last_index, request.last_term)
+    )
+    if granted:
+        core.vote_for(request.source)
+        core.roles.follow()
+        core.draw_full_timer()
+    _reply(core, request, core.term, granted)
+
+
+def _answer_pre_vote(core: Core, request: RequestVote) -> None:
+    granted = (
+        request.term > core.term
+        and not core.suspect
+        and not knows_live_leader(core)
+        and core.log.is_up_to_date(request.last_index, request.last_term)
+    )
+    if granted and core.role.role is Role.PRE_CANDIDATE and _goes_first(request, core):
+        core.roles.follow()
+    _reply(core, request, request.term if granted else core.term, granted)
+
+
+def _goes_first(rival: RequestVote, core: Core) -> bool:
+    """Whether this replica is to give up its own pre-vote for that of `rival`: for a later term, a longer log, or else
+    the lower id.
+
+    Where messages take nearly as long as timers differ, all voters ask at once. All would be granted their pre-votes,
+    vote for themselves, and do the same again a timeout later. Of those that hear each other, only one goes on now.
+    To stand back is always safe, and a timer runs in case the rival does not win.
+    """
+    ours = core.term + 1, core.log.last_term, core.log.last
+    theirs = rival.term, rival.last_term, rival.last_index
+    return theirs > ours or (theirs == ours and rival.source < core.me)
+
+
+def knows_live_leader(core: Core) -> bool:
+    """Whether a leader was heard within the minimum election timeout, by this replica or by its host."""
+    if core.role.role is Role.LEADER:
+        return True
+    return core.now - core.merge_leader_contact() < core.election_timeout
+
+
+def _reply(core: Core, request: RequestVote, term: Term, granted: bool) -> None:
+    """The term and the vote must be durable before the candidate may count on them."""
+    reply = VoteReply(core.me, request.source, term, granted, request.pre_vote)
+    core.send_after_persist(reply)
+
+
+class _Campaigning(RoleBehaviour):
+    """What both kinds of candidate share: a tally, a timer, and giving way to a leader of their term."""
+
+    def __init__(self, core: Core) -> None:
+        super().__init__(core)
+        self._votes: dict[ReplicaId, bool] = {}
+        core.forget_leader()
+        core.draw_timer()
+
+    def tick(self) -> None:
+        """Undecided for a whole timeout: try again, with a new random timer (a split vote, a lost message)."""
+        if self.core.now >= self.core.election_deadline:
+            if self.core.may_campaign:
+                self.core.roles.pre_campaign()
+            else:
+                self.core.roles.follow()
+
+    def deadline(self) -> Tick | None:
+        return self.core.election_deadline
+
+    def _requests(self, term: Term, pre_vote: bool, transfer: bool = False) -> list[Message]:
+        core = self.core
+        return [
+            RequestVote(core.me, voter, term, core.log.last, core.log.last_term, pre_vote, transfer)
+            for voter in core.others(core.membership.all_voters)
+        ]
+
+    def _count(self, voter: ReplicaId, granted: bool) -> VoteResult:
+        self._votes.setdefault(voter, granted)
+        return vote_result(self.core.membership, self._votes)
+
+    def on_leader(self, message: Message) -> None:
+        """Another replica leads this term: its message is for a follower."""
+        self.core.roles.follow(leader=message.source)
+        self.core.role.step(message)
+
+    handlers: ClassVar[Handlers] = {AppendEntries: on_leader, Heartbeat: on_leader, InstallSnapshot: on_leader}
+
+
+class PreCandidate(_Campaigning):
+    """Asks for the term it would take. Nothing is written and the term stays: it may ask for ever, harmlessly."""
+
+    role: ClassVar[Role] = Role.PRE_CANDIDATE
+
+    def start(self) -> None:
+        for request in self._requests(Term(self.core.term + 1), pre_vote=True):
+            self.core.send_now(request)
+        self._decide(self._count(self.core.me, True))
+
+    def on_vote_reply(self, message: VoteReply) -> None:
+        expected = self.core.term + 1 if message.granted else self.core.term
+        if message.pre_vote and message.term == expected:
+            self._decide(self._count(message.source, message.granted))
+
+    def _decide(self, result: VoteResult) -> None:
+        if result is VoteResult.WON:
+            self.core.roles.campaign()
+        elif result is VoteResult.LOST:
+            self.core.roles.follow()
+
+    handlers: ClassVar[Handlers] = {**_Campaigning.handlers, VoteReply: on_vote_reply}
+
+
+class Candidate(_Campaigning):
+    """Has entered a new term and voted for itself; that vote counts from when it is durable, like any other."""
+
+    role: ClassVar[Role] = Role.CANDIDATE
+
+    def start(self, transfer: bool) -> None:
+        core = self.core
+        core.set_term(Term(core.term + 1), vote=core.me)
+        core.draw_full_timer()
+        for request in self._requests(core.term, pre_vote=False, transfer=transfer):
+            core.send_after_persist(request)
+
+    def persisted(self) -> None:
+        if self.core.durability.term == self.core.term:
+            self._decide(self._count(self.core.me, True))
+
+    def on_vote_reply(self, message: VoteReply) -> None:
+        if not message.pre_vote:
+            if not message.granted:
+                self.core.lost_a_vote()
+            self._decide(self._count(message.source, message.granted))
+
+    def _decide(self, result: VoteResult) -> None:
+        if result is VoteResult.WON:
+            self.core.roles.lead()
+        elif result is VoteResult.LOST:
+            self.core.roles.follow()
+
+    handlers: ClassVar[Handlers] = {**_Campaigning.handlers, VoteReply: on_vote_reply}

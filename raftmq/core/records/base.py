@@ -1,0 +1,280 @@
+"""What a compacted partition keeps of records that its log has lost: rows, hashes, and batches made of them. Pure.
+
+A *base* consists of rows in the store's family ``held``. Their keys begin with the kind::
+
+    0                          BaseRow: how far the base has come, and what it holds
+    1  offset u64              the record: format u8, time of its append u64, content, CRC-32C of all that u32
+    2  hash of its key, 16 B   offset u64, bytes u32, is a deletion u8, hash of the record's row 16 B
+    3  offset u64              of deletions only: hash of the key
+
+Numbers are big-endian. The content of a record (format 1) is a serialised ``Record``. A batch whose records cannot be
+read, because its producer has sent something else, stays whole (format 2), at the offset of its last record: count u32,
+length of its header u16, header, payload. Nobody can tell which keys it has, so nothing ever replaces it.
+
+The *digest* of a base is the sum of its records' hashes, modulo 2**128. It goes up and down with the records, and so
+needs no scan; two bases with other records have other digests, but for one chance in 2**128. Records of other offsets,
+times or contents have other hashes.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from hashlib import blake2b
+
+from google.protobuf.message import DecodeError
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import Offset
+from raftmq.core.records.batch import FLAG_SPARSE
+from raftmq.core.records.entry import crc32c
+from raftmq.core.records.wire import varint
+from raftmq.internal.v1 import columns_pb2, storage_pb2
+from raftmq.v1 import types_pb2
+
+ROW, RECORD, KEY, DELETION = b"\0", b"\1", b"\2", b"\3"
+"""Kinds of rows."""
+HASH_BYTES = 16
+_MODULUS = 1 << 8 * HASH_BYTES
+_OFFSET = struct.Struct(">Q")
+_HEAD = struct.Struct(">BQ")
+_CRC = struct.Struct(">I")
+_INDEXED = struct.Struct(f">QIB{HASH_BYTES}s")
+_WHOLE = struct.Struct(">IH")
+_SINGLE_FORMAT, _WHOLE_FORMAT = 1, 2
+
+
+class CorruptBase(ValueError):
+    """Rows of a base that cannot be what was written. The message says why."""
+
+
+@frozen
+class BaseRow:
+    """How far a base has come. What it holds is a function of the first three, which only grow, and of the log."""
+
+    before: Offset = Offset(0)
+    """Of the records before this offset the base has the newest of each key, and those without a key. The log of the
+    replica has all from here on."""
+    deletions_before: Offset = Offset(0)
+    """But no deletions before this one."""
+    log_start: Offset = Offset(0)
+    """And nothing before this one."""
+    records: int = 0
+    size: int = 0
+    """Bytes of their rows' values."""
+    digest: int = 0
+
+    def encode(self) -> bytes:
+        return storage_pb2.BaseRow(
+            before=self.before,
+            deletions_before=self.deletions_before,
+            log_start=self.log_start,
+            records=self.records,
+            bytes=self.size,
+            digest=self.digest.to_bytes(HASH_BYTES, "big"),
+        ).SerializeToString()
+
+    @classmethod
+    def decode(cls, value: bytes) -> BaseRow:
+        """Raises CorruptBase."""
+        try:
+            row = storage_pb2.BaseRow.FromString(value)
+        except DecodeError:
+            raise CorruptBase("the row of a base cannot be read") from None
+        if len(row.digest) != HASH_BYTES or row.deletions_before > row.before:
+            raise CorruptBase(f"the row of a base contradicts itself: {row}")
+        before, deletions, start = Offset(row.before), Offset(row.deletions_before), Offset(row.log_start)
+        return cls(before, deletions, start, row.records, row.bytes, int.from_bytes(row.digest, "big"))
+
+    def changed(self, records: int, size: int, digest: int) -> BaseRow:
+        """After so many records, bytes and hashes more, or less. Raises CorruptBase where it has less than that."""
+        records, size = self.records + records, self.size + size
+        if records < 0 or size < 0 or (not records and (size or self.digest != -digest % _MODULUS)):
+            raise CorruptBase(f"a base is to lose what it does not have: {self}")
+        return replace(self, records=records, size=size, digest=(self.digest + digest) % _MODULUS)
+
+
+# -- rows ------------------------------------------------------------------------------------------------------------
+
+
+def record_key(offset: int) -> bytes:
+    return RECORD + _OFFSET.pack(offset)
+
+
+def deletion_key(offset: int) -> bytes:
+    return DELETION + _OFFSET.pack(offset)
+
+
+def key_offset(key: bytes) -> Offset:
+    """Of a record's or a deletion's row. Raises CorruptBase."""
+    if len(key) != 1 + _OFFSET.size:
+        raise CorruptBase(f"the row {key.hex()} of a base has no offset")
+    return Offset(_OFFSET.unpack_from(key, 1)[0])
+
+
+def hash_of_key(key: bytes) -> bytes:
+    """16 bytes. Two keys with the same hash would replace each other: the chance is that of 2**64 keys."""
+    return blake2b(key, digest_size=HASH_BYTES).digest()
+
+
+def hash_of_record(offset: int, value: bytes) -> bytes:
+    return blake2b(_OFFSET.pack(offset) + value, digest_size=HASH_BYTES).digest()
+
+
+@frozen
+class Indexed:
+    """What the row of a key says of its newest record: enough to take that out of the base without reading it."""
+
+    offset: Offset
+    size: int
+    is_deletion: bool
+    hash: bytes
+
+    @classmethod
+    def decode(cls, value: bytes) -> Indexed:
+        """Raises CorruptBase."""
+        if len(value) != _INDEXED.size:
+            raise CorruptBase(f"the row of a key has {_INDEXED.size} bytes, this one {len(value)}")
+        offset, size, is_deletion, digest = _INDEXED.unpack(value)
+        return cls(Offset(offset), size, bool(is_deletion), digest)
+
+
+encode_indexed = _INDEXED.pack
+"""(offset, size, whether it is a deletion, hash) -> the value of a key's row."""
+
+
+def encode_record(record: types_pb2.Record, offset: int, wall_ms: int) -> tuple[bytes, bytes]:
+    """The value of a record's row, and its hash. `wall_ms`: when it was appended."""
+    if record.HasField("offset_delta"):
+        record.ClearField("offset_delta")  # its offset says that, whatever a producer has written there
+    body = _HEAD.pack(_SINGLE_FORMAT, wall_ms) + record.SerializeToString()
+    value = body + _CRC.pack(crc32c(body))
+    return value, blake2b(_OFFSET.pack(offset) + value, digest_size=HASH_BYTES).digest()
+
+
+def encode_whole(count: int, header: bytes, payload: bytes, wall_ms: int) -> bytes:
+    """The value of a row that holds a batch as it came, which nobody can read."""
+    body = _HEAD.pack(_WHOLE_FORMAT, wall_ms) + _WHOLE.pack(count, len(header)) + header + payload
+    return body + _CRC.pack(crc32c(body))
+
+
+@frozen
+class WholeBatch:
+    count: int
+    header: bytes
+    payload: bytes
+
+
+@frozen
+class Kept:
+    """The value of a record's row."""
+
+    wall_ms: int
+    content: bytes | WholeBatch
+    """A serialised ``Record``, or a batch."""
+
+    @property
+    def count(self) -> int:
+        return self.content.count if isinstance(self.content, WholeBatch) else 1
+
+
+def decode_kept(value: bytes) -> Kept:
+    """Raises CorruptBase, also for a format that this version does not know."""
+    end = len(value) - _CRC.size
+    if end < _HEAD.size or _CRC.unpack_from(value, end)[0] != crc32c(value[:end]):
+        raise CorruptBase("a record of a base fails its checksum")
+    form, wall_ms = _HEAD.unpack_from(value)
+    if form == _SINGLE_FORMAT:
+        return Kept(wall_ms, value[_HEAD.size : end])
+    if form != _WHOLE_FORMAT or end < _HEAD.size + _WHOLE.size:
+        raise CorruptBase(f"a record of a base has format {form}, which is not known here")
+    count, length = _WHOLE.unpack_from(value, _HEAD.size)
+    begin = _HEAD.size + _WHOLE.size
+    return Kept(wall_ms, WholeBatch(count, value[begin : begin + length], value[begin + length : end]))
+
+
+# -- batches for readers ---------------------------------------------------------------------------------------------
+
+BATCH_BYTES = 64 * 1024
+"""A batch that is made of a base's records ends with the one that brings it to this size."""
+DELTA_MAX = 2**31 - 1
+"""Kafka's clients know no greater distance between the offsets of a batch."""
+_SECOND_MS = 1000
+_RECORDS_TAG = b"\x0a"
+_DELTA_TAG = b"\x28"
+"""Of ``RecordSet.records`` and ``Record.offset_delta``."""
+
+
+@frozen
+class SparseBatch:
+    """Records with gaps between their offsets, or one batch as it came. It ends with its last record."""
+
+    first: Offset
+    """Where it begins, and its reader goes on: the first record may come later."""
+    end: Offset
+    count: int
+    wall_ms: int
+    """When its first record was appended; the others were in the same second."""
+    header: bytes
+    payload: bytes
+    is_sparse: bool = True
+    """False: it is as it came."""
+
+
+def sparse_batches(
+    rows: Iterable[tuple[bytes, bytes]], position: Offset, *, exact_times: bool = False
+) -> Iterator[SparseBatch]:
+    """Batches of the records in `rows`, which are rows of a base by offset, for a reader at `position`. Each begins
+    where the one before ends: readers take a gap between two batches for records that were lost. Raises CorruptBase.
+
+    A batch has the append time of its first record. The others were appended in the same second or, with `exact_times`,
+    in the same millisecond.
+    """
+    parts: list[tuple[Offset, bytes]] = []
+    size = period = begun_ms = 0
+    period_ms = 1 if exact_times else _SECOND_MS
+    for key, value in rows:
+        offset, kept = key_offset(key), decode_kept(value)
+        is_whole = isinstance(kept.content, WholeBatch)
+        if parts and (
+            is_whole or size >= BATCH_BYTES or kept.wall_ms // period_ms != period or offset - position > DELTA_MAX
+        ):
+            yield _joined(position, parts, begun_ms)
+            position, parts, size = Offset(parts[-1][0] + 1), [], 0
+        if isinstance(kept.content, WholeBatch):
+            whole = kept.content
+            first = Offset(offset - whole.count + 1)
+            yield SparseBatch(
+                first, Offset(offset + 1), whole.count, kept.wall_ms, whole.header, whole.payload, is_sparse=False
+            )
+            position = Offset(offset + 1)
+            continue
+        if not parts:
+            begun_ms, period = kept.wall_ms, kept.wall_ms // period_ms
+            position = max(position, Offset(offset - DELTA_MAX))
+        parts.append((offset, kept.content))
+        size += len(kept.content)
+    if parts:
+        yield _joined(position, parts, begun_ms)
+
+
+def _joined(first: Offset, parts: list[tuple[Offset, bytes]], wall_ms: int) -> SparseBatch:
+    """Records are not parsed for it: the bytes of a message's fields may come in any order."""
+    out: list[bytes] = []
+    for offset, record in parts:
+        delta = _DELTA_TAG + varint(offset - first)
+        out += (_RECORDS_TAG, varint(len(record) + len(delta)), record, delta)
+    payload = b"".join(out)
+    times = columns_pb2.RecordColumns.FromString(payload).records.timestamp_ms
+    header = types_pb2.BatchHeader(
+        count=len(parts),
+        raw_size=len(payload),
+        crc32c=crc32c(payload),
+        first_timestamp_ms=times[0] if len(times) == len(parts) else 0,
+        last_timestamp_ms=max(times) if len(times) == len(parts) else max([wall_ms, *times]),
+        flags=FLAG_SPARSE,
+    )
+    return SparseBatch(
+        first, Offset(parts[-1][0] + 1), len(parts), wall_ms, header.SerializeToString(), payload
+    )  # fmt: skip

@@ -1,0 +1,560 @@
+"""Batches of records: made by clients, checked by the broker, taken apart by consumers.
+
+A batch is a header message beside ``bytes records``, a serialised ``RecordSet`` that may be compressed. The CRC covers
+exactly those bytes. On its way to the log the broker reads the header and checks the CRC; what lies in the log is
+``CheckedBatch.header_bytes`` (always with a CRC) and ``CheckedBatch.payload``, byte for byte what the client sent.
+
+Where a key goes: one of 16,384 fixed hash slots, and slots assigned to partitions in equal ranges.
+
+Slots never change with the number of partitions, so that a later split of a partition moves whole ranges of slots
+and keeps the order of every key. The hash is CRC-16/XMODEM, which every language has (Redis Cluster uses the same).
+"""
+
+from __future__ import annotations
+
+import binascii
+from collections.abc import Sequence
+from dataclasses import replace
+from operator import attrgetter
+from typing import Protocol
+
+from google.protobuf.message import DecodeError
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import PartitionId, ProducerId
+from raftmq.core.records import kafka
+from raftmq.core.records.compression import RAW_SIZE_MAX as RAW_SIZE_MAX
+from raftmq.core.records.compression import check_frame, compress, inflate
+from raftmq.core.records.entry import crc32c
+from raftmq.core.records.wire import HEADER_NAME_BYTES_MAX as HEADER_NAME_BYTES_MAX
+from raftmq.core.records.wire import HEADER_VALUE_BYTES_MAX as HEADER_VALUE_BYTES_MAX
+from raftmq.core.records.wire import RECORD_HEADERS_MAX as RECORD_HEADERS_MAX
+from raftmq.core.records.wire import check_element_count
+from raftmq.errors import CorruptBatch, InvalidArgument, MessageTooLarge
+from raftmq.internal.v1 import columns_pb2
+from raftmq.v1 import types_pb2
+
+BATCH_VERSION = 1
+"""Version of the batch format in a DATA entry's header."""
+VERDICTS_VERSION = 2
+"""Of a batch that is one entry with verdicts of queue groups: they follow its header, as a field of their own."""
+TRANSACTION_VERSION = 3
+"""Of a batch of a transaction, and of the marker at its end."""
+RECORD_IDS_VERSION = 4
+"""Of a batch with an id for each of its records: they follow its header, too (``records.named``)."""
+_APPENDIX_TAG = b"\xa2\x06"
+"""Of field 100, with a length: what follows a header."""
+
+FLAG_TRANSACTIONAL = 1
+FLAG_CONTROL = 2
+FLAG_SPARSE = 4
+FLAG_COMMIT = 8
+"""Of a control batch, which is the end of a transaction: it was committed. Without it, aborted."""
+FLAG_UNNUMBERED = 16
+"""Of a transaction's batch that the broker has made: its producer counts no sequences."""
+
+GAP_MAX = 2**31
+"""Most offsets that one gap stands for."""
+COUNT_MAX = 2**20
+"""Most records in a batch."""
+HEADER_BYTES_MAX = 1024
+"""Largest serialised BatchHeader: it lies in every scan of the log."""
+MESSAGE_ID_BYTES_MAX = 256
+"""Longest message id in UTF-8: the log and every replica's memory hold it."""
+RECORD_BYTES_MIN = 2
+"""An empty record in a RecordSet: its tag and its length."""
+
+PRODUCER_ID_MAX = 2**63 - 1
+PRODUCER_EPOCH_MAX = 2**31 - 1
+SEQUENCE_MAX = 2**63 - 1
+
+TIMESTAMP_MAX_MS = 253_402_300_799_999
+"""End of the year 9999 in milliseconds since the Unix epoch: the last moment that most languages can express."""
+SECONDS_FROM, SECONDS_UNTIL = 1_000_000_000, 100_000_000_000
+"""Between these a time is one of 1970 to 1973 in milliseconds, and since 2001 in seconds: those are what was given."""
+
+PRIORITY_MAX = 9
+FEW = 4
+"""Fewer records are checked sooner one by one than field by field."""
+_HEADERS_OF = attrgetter("headers")
+
+
+@frozen
+class CheckedBatch:
+    """A batch that may go into the log: every number in range, the CRC right."""
+
+    header_bytes: bytes
+    """Serialised ``BatchHeader``, with the CRC set."""
+    payload: bytes
+    """``RecordBatch.records`` as it came."""
+    count: int
+    crc: int
+    """CRC-32C of `payload`."""
+    producer_id: ProducerId
+    """0: not idempotent."""
+    producer_epoch: int
+    first_sequence: int
+    message_id: str = ""
+    """Empty: none."""
+    priority: int = 0
+    """The highest of its records', as its header says."""
+    transaction: ProducerId = ProducerId(0)
+    """The producer whose transaction it belongs to; 0: none's."""
+    record_ids: tuple[str, ...] = ()
+    """One for each record, or none; `header_bytes` ends with them."""
+
+    @property
+    def version(self) -> int:
+        """Of the entry that holds it."""
+        if self.record_ids:
+            return RECORD_IDS_VERSION
+        return TRANSACTION_VERSION if self.transaction else BATCH_VERSION
+
+    @property
+    def size(self) -> int:
+        return len(self.header_bytes) + len(self.payload)
+
+
+def make_batch(
+    records: Sequence[types_pb2.Record],
+    *,
+    producer_id: int = 0,
+    producer_epoch: int = 0,
+    first_sequence: int = 0,
+    message_id: str = "",
+    codec: types_pb2.Codec.ValueType = types_pb2.CODEC_UNSPECIFIED,
+    field: str = "records",
+) -> types_pb2.RecordBatch:
+    """A batch of `records`, with its CRC; compressed with `codec` unless that would make it larger.
+
+    Raises InvalidArgument naming the record under `field` (``records[3].priority``) where one breaks a limit.
+    """
+    if not 1 <= len(records) <= COUNT_MAX:
+        raise InvalidArgument(f"a batch has 1 to {COUNT_MAX} records, not {len(records)}", field=field)
+    raw, priority = _checked(records, field)
+    header = types_pb2.BatchHeader(
+        count=len(records),
+        producer_id=producer_id,
+        producer_epoch=producer_epoch,
+        first_sequence=first_sequence,
+        first_timestamp_ms=records[0].timestamp_ms,
+        last_timestamp_ms=records[-1].timestamp_ms,
+        message_id=message_id,
+        priority=priority,
+    )
+    return seal_batch(header, raw, codec)
+
+
+def seal_batch(
+    header: types_pb2.BatchHeader, raw: bytes, codec: types_pb2.Codec.ValueType = types_pb2.CODEC_UNSPECIFIED
+) -> types_pb2.RecordBatch:
+    """A batch of the records in `raw`, a serialised ``RecordSet``; compressed with `codec` unless that would make it
+    larger. `header` gets what follows from it; the rest of it is the caller's."""
+    payload = raw
+    if codec != types_pb2.CODEC_UNSPECIFIED:
+        compressed = compress(codec, raw)
+        payload, codec = (compressed, codec) if len(compressed) < len(raw) else (raw, types_pb2.CODEC_UNSPECIFIED)
+    header.codec, header.raw_size, header.crc32c = codec, len(raw), crc32c(payload)
+    return types_pb2.RecordBatch(header=header, records=payload)
+
+
+def decode_records(header: types_pb2.BatchHeader, payload: bytes) -> list[types_pb2.Record]:
+    """The records of a batch, in order. Raises as ``open_records``."""
+    return list(open_records(header, payload))
+
+
+def open_records(header: types_pb2.BatchHeader, payload: bytes) -> Sequence[types_pb2.Record]:
+    """As ``decode_records``, for who wants some of many: each record is made when it is looked at, which takes longer
+    than everything else. Inflates no more than the header declares, and no more than RAW_SIZE_MAX.
+
+    Raises Unimplemented for a codec that this version cannot undo, CorruptBatch where `payload` is not what `header`
+    says. The CRC is the caller's to check, which knows whether that has been done.
+    """
+    return open_record_set(header, payload)[0].records
+
+
+def open_record_set(header: types_pb2.BatchHeader, payload: bytes) -> tuple[types_pb2.RecordSet, bytes]:
+    """The parsed records of a batch, and the bytes that were parsed. Raises as ``open_records``."""
+    if header.codec == types_pb2.CODEC_KAFKA:
+        found = kafka.record_set(payload, header.count)
+        return found, found.SerializeToString()
+    if header.codec != types_pb2.CODEC_UNSPECIFIED:
+        payload = inflate(header.codec, payload, header.raw_size)
+        check_element_count(payload, header.count)
+    record_set = _parse(payload, "batch")
+    if len(record_set.records) != header.count:
+        raise CorruptBatch(f"the header says {header.count} records, there are {len(record_set.records)}")
+    return record_set, payload
+
+
+def check_batch(
+    batch: types_pb2.RecordBatch,
+    *,
+    max_batch_bytes: int,
+    field: str = "batch",
+    transaction: types_pb2.Transaction | None = None,
+) -> CheckedBatch:
+    """What goes into the log for `batch`, which belongs to `transaction`.
+
+    `max_batch_bytes` bounds header and payload together; of Kafka's batches, what they say to be long. Raises
+    InvalidArgument, CorruptBatch or MessageTooLarge, with the path of the offending field under `field`, and
+    Unimplemented for what later versions may accept.
+    """
+    header, payload = batch.header, batch.records
+    path = f"{field}.header"
+    size = kafka.length(payload) if header.codec == types_pb2.CODEC_KAFKA else len(payload) + header.ByteSize()
+    if size > max_batch_bytes:
+        raise MessageTooLarge(f"the batch has {size} bytes, at most {max_batch_bytes}", field=field)
+    _in_range(header.count, 1, COUNT_MAX, f"{path}.count")
+    _check_flags(header, path, transaction)
+    _check_producer(header, path)
+    if header.message_id:
+        check_message_id(header.message_id, f"{path}.message_id")
+        if header.producer_id:
+            raise InvalidArgument("a producer with an id counts sequences instead", field=f"{path}.message_id")
+    _in_range(header.priority, 0, PRIORITY_MAX, f"{path}.priority")
+    for name in ("first_timestamp_ms", "last_timestamp_ms"):
+        _in_range(getattr(header, name), 0, TIMESTAMP_MAX_MS, f"{path}.{name}")
+    _check_content(header, payload, field)
+    crc = crc32c(payload)
+    if header.HasField("crc32c") and header.crc32c != crc:
+        raise CorruptBatch(f"the records have CRC-32C {crc:#010x}, not {header.crc32c:#010x}", field=f"{path}.crc32c")
+    return CheckedBatch(
+        _stored_header(header, crc, path),
+        payload,
+        header.count,
+        crc,
+        ProducerId(header.producer_id),
+        header.producer_epoch,
+        header.first_sequence,
+        header.message_id,
+        header.priority,
+        ProducerId(header.producer_id if transaction else 0),
+    )
+
+
+def in_transaction(batch: CheckedBatch, transaction: types_pb2.Transaction) -> CheckedBatch:
+    """`batch`, made of plain records, as a part of `transaction`.
+
+    Its message id counts in this transaction alone: what was sent in one that was aborted is new in the next.
+    """
+    assert not batch.producer_id, "who counts sequences makes its own batches"
+    header = types_pb2.BatchHeader.FromString(batch.header_bytes)
+    header.flags = FLAG_TRANSACTIONAL | FLAG_UNNUMBERED
+    header.producer_id, header.producer_epoch = transaction.producer_id, transaction.producer_epoch
+    return replace(
+        batch,
+        header_bytes=header.SerializeToString(),
+        producer_epoch=transaction.producer_epoch,
+        message_id=message_id_of(header),
+        transaction=ProducerId(transaction.producer_id),
+    )
+
+
+def message_id_of(header: types_pb2.BatchHeader) -> str:
+    """What a partition remembers a batch by. Empty: nothing."""
+    if header.message_id and header.flags & FLAG_TRANSACTIONAL:
+        return f"{header.producer_id}.{header.producer_epoch}.{header.message_id}"
+    return header.message_id
+
+
+def transaction_end(
+    producer_id: ProducerId, epoch: int, coordinator: int, wall_ms: int, *, commit: bool, number: int = 0
+) -> CheckedBatch:
+    """The marker at the end of a producer's transaction: a batch of one record, as Kafka's clients know it. The
+    producer is in `epoch` from there on. `coordinator`: the term in which its coordinator has ended it. `number`: of
+    an end that keeps the epoch, from cluster version 11 on; it stands where other batches have their sequence."""
+    payload = kafka.control_payload(producer_id, epoch, coordinator, wall_ms, commit=commit)
+    crc = crc32c(payload)
+    header = types_pb2.BatchHeader(
+        count=1,
+        codec=types_pb2.CODEC_KAFKA,
+        raw_size=len(payload),
+        crc32c=crc,
+        producer_id=producer_id,
+        producer_epoch=epoch,
+        first_sequence=number,
+        first_timestamp_ms=wall_ms,
+        last_timestamp_ms=wall_ms,
+        flags=FLAG_TRANSACTIONAL | FLAG_CONTROL | (FLAG_COMMIT if commit else 0),
+    )
+    return CheckedBatch(
+        header.SerializeToString(), payload, 1, crc, ProducerId(0), epoch, 0, transaction=producer_id
+    )  # fmt: skip
+
+
+def gap_batch(size: int) -> types_pb2.RecordBatch:
+    """A batch that stands where `size` offsets have no records for a reader. Consumers skip it as they would the end of
+    a transaction, and so can tell records that were left out from records that were lost."""
+    assert 1 <= size <= GAP_MAX
+    raw = types_pb2.RecordSet(records=[types_pb2.Record(offset_delta=size - 1)]).SerializeToString()
+    return seal_batch(types_pb2.BatchHeader(count=1, flags=FLAG_CONTROL | FLAG_SPARSE), raw)
+
+
+def check_message_id(message_id: str, field: str) -> None:
+    """Raises InvalidArgument where `message_id`, which is not empty, is too long."""
+    size = len(message_id.encode())
+    if size > MESSAGE_ID_BYTES_MAX:
+        raise InvalidArgument(f"a message id has at most {MESSAGE_ID_BYTES_MAX} bytes, not {size}", field=field)
+
+
+def check_records(records: Sequence[types_pb2.Record], field: str = "records") -> None:
+    """Raises InvalidArgument naming the record under `field` (``records[3].priority``) where one breaks a limit."""
+    _checked(records, field)
+
+
+def _checked(records: Sequence[types_pb2.Record], field: str) -> tuple[bytes, int]:
+    """`records` as a serialised ``RecordSet``, and their highest priority. Raises as ``check_records``."""
+    listed, priority = records[:], 0
+    raw = types_pb2.RecordSet(records=listed).SerializeToString()
+    if len(listed) < FEW or not _are_ordinary(listed, raw):
+        for position, record in enumerate(listed):
+            _check_record(record, field, position)
+            priority = max(priority, record.priority)
+    return raw, priority
+
+
+def _are_ordinary(records: Sequence[types_pb2.Record], raw: bytes) -> bool:
+    """Whether `records`, serialised as `raw`, have none of the fields for queues, and are within all limits. Found out
+    field by field, as in ``records.columns``: with no call from Python for a header, and one at most for a record."""
+    try:
+        joined = columns_pb2.RecordColumns.FromString(raw).records
+    except DecodeError:
+        return False  # a field of a later version, under a number that this one knows
+    if joined.offset_delta or joined.deliver_at_ms or joined.expires_at_ms or joined.priority:
+        return False
+    if (times := joined.timestamp_ms[:]) and (min(times) < 0 or max(times) > TIMESTAMP_MAX_MS):
+        return False
+    if not joined.HasField("headers"):
+        return True
+    counts, names = list(map(len, map(_HEADERS_OF, records))), joined.headers.name[:]
+    return (
+        max(counts) <= RECORD_HEADERS_MAX
+        and sum(counts) == len(names)
+        and max(len(name.encode()) for name in set(names)) <= HEADER_NAME_BYTES_MAX
+        and (
+            len(raw) <= HEADER_VALUE_BYTES_MAX
+            or max(map(len, joined.headers.value[:]), default=0) <= HEADER_VALUE_BYTES_MAX
+        )
+    )
+
+
+def _check_record(record: types_pb2.Record, field: str, position: int) -> None:
+    """Raise InvalidArgument where `record` breaks a limit. One expression decides for the records that break none."""
+    if (
+        0 <= record.timestamp_ms <= TIMESTAMP_MAX_MS
+        and (not record.deliver_at_ms or SECONDS_UNTIL <= record.deliver_at_ms <= TIMESTAMP_MAX_MS)
+        and (not record.expires_at_ms or SECONDS_UNTIL <= record.expires_at_ms <= TIMESTAMP_MAX_MS)
+        and not 0 < record.expires_at_ms <= record.deliver_at_ms
+        and record.priority <= PRIORITY_MAX
+        and not record.HasField("offset_delta")
+    ):
+        if headers := record.headers:
+            _check_record_headers(headers[:], field, position)
+        return
+    path = f"{field}[{position}]"
+    for name in ("timestamp_ms", "deliver_at_ms", "expires_at_ms"):
+        _in_range(getattr(record, name), 0, TIMESTAMP_MAX_MS, f"{path}.{name}")
+    check_schedule(record.deliver_at_ms, record.expires_at_ms, f"{path}.")
+    _in_range(record.priority, 0, PRIORITY_MAX, f"{path}.priority")
+    if record.HasField("offset_delta"):
+        raise InvalidArgument("offsets are given by the log", field=f"{path}.offset_delta")
+    _check_record_headers(record.headers, field, position)
+
+
+def check_schedule(deliver_at_ms: int, expires_at_ms: int, path: str = "") -> None:
+    """Raises InvalidArgument, naming the field behind `path`, for seconds where milliseconds are expected, and where a
+    record would be over before it may be delivered. 0: no such time."""
+    for name, value in (("deliver_at_ms", deliver_at_ms), ("expires_at_ms", expires_at_ms)):
+        if SECONDS_FROM <= value < SECONDS_UNTIL:
+            raise InvalidArgument(f"{value} seems to be in seconds: milliseconds are expected", field=f"{path}{name}")
+    if 0 < expires_at_ms <= deliver_at_ms:
+        raise InvalidArgument(
+            f"{expires_at_ms} is not after deliver_at_ms, {deliver_at_ms}", field=f"{path}expires_at_ms"
+        )
+
+
+def _check_record_headers(headers: Sequence[types_pb2.Header], field: str, record: int) -> None:
+    """Of the record at this position under `field`."""
+    if len(headers) > RECORD_HEADERS_MAX:
+        text = f"{len(headers)} headers, at most {RECORD_HEADERS_MAX}"
+        raise InvalidArgument(text, field=f"{field}[{record}].headers")
+    for position, header in enumerate(headers):
+        name_bytes = len(header.name.encode())
+        if not 1 <= name_bytes <= HEADER_NAME_BYTES_MAX:
+            raise InvalidArgument(
+                f"a header's name has 1 to {HEADER_NAME_BYTES_MAX} bytes, not {name_bytes}",
+                field=f"{field}[{record}].headers[{position}].name",
+            )
+        if len(header.value) > HEADER_VALUE_BYTES_MAX:
+            raise InvalidArgument(
+                f"a header's value has at most {HEADER_VALUE_BYTES_MAX} bytes, not {len(header.value)}",
+                field=f"{field}[{record}].headers[{position}].value",
+            )
+
+
+def _check_flags(header: types_pb2.BatchHeader, path: str, transaction: types_pb2.Transaction | None) -> None:
+    if header.flags & FLAG_SPARSE:
+        raise InvalidArgument("only the broker makes sparse batches", field=f"{path}.flags")
+    if header.flags & ~FLAG_TRANSACTIONAL:
+        raise InvalidArgument(f"flags {header.flags:#x} has bits that mean nothing here", field=f"{path}.flags")
+    if bool(header.flags) != (transaction is not None):
+        raise InvalidArgument("bit 0 is set in batches of a transaction, and in no others", field=f"{path}.flags")
+    if transaction is None:
+        return
+    named = transaction.producer_id, transaction.producer_epoch
+    if not named[0] or (header.producer_id, header.producer_epoch) != named:
+        raise InvalidArgument("is not the transaction's producer, or epoch", field=f"{path}.producer_id")
+
+
+def _check_producer(header: types_pb2.BatchHeader, path: str) -> None:
+    _in_range(header.producer_id, 0, PRODUCER_ID_MAX, f"{path}.producer_id")
+    _in_range(header.producer_epoch, 0, PRODUCER_EPOCH_MAX, f"{path}.producer_epoch")
+    # The sequence after the batch must be expressible too.
+    _in_range(header.first_sequence, 0, SEQUENCE_MAX - header.count, f"{path}.first_sequence")
+    if header.producer_id == 0:
+        for name in ("producer_epoch", "first_sequence"):
+            if getattr(header, name):
+                raise InvalidArgument("means nothing without a producer id", field=f"{path}.{name}")
+
+
+def _check_content(header: types_pb2.BatchHeader, payload: bytes, field: str) -> None:
+    """Size, and for an uncompressed batch the number of records. Of a compressed one, what its frame's header tells:
+    nothing is inflated on the way to the log, so whether the rest is whole is for consumers to find out.
+
+    The records are parsed by the C library (``len`` of a repeated field builds no Python object per record) and thrown
+    away. A walk over the outer tags in Python took four times as long, and would let through records that no consumer
+    can parse: one of them in the log would stop every reader of the partition.
+    """
+    if header.codec == types_pb2.CODEC_KAFKA:
+        kafka.check_payload(header, payload, field)
+        return
+    if header.codec != types_pb2.CODEC_UNSPECIFIED:
+        check_frame(header.codec, payload, header.raw_size, field)
+        if header.raw_size < header.count * RECORD_BYTES_MIN:
+            raise CorruptBatch(
+                f"{header.count} records do not fit {header.raw_size} bytes", field=f"{field}.header.count"
+            )
+        return
+    if header.raw_size != len(payload):
+        raise CorruptBatch(
+            f"the header says {header.raw_size} bytes, there are {len(payload)}", field=f"{field}.header.raw_size"
+        )
+    count = len(_parse(payload, field).records)
+    if count != header.count:
+        raise CorruptBatch(f"the header says {header.count} records, there are {count}", field=f"{field}.header.count")
+
+
+def _parse(payload: bytes, field: str) -> types_pb2.RecordSet:
+    try:
+        return types_pb2.RecordSet.FromString(payload)
+    except DecodeError:
+        raise CorruptBatch("the bytes are not a RecordSet", field=f"{field}.records") from None
+
+
+def merge_header(stored: bytes, into: types_pb2.BatchHeader) -> None:
+    """Read the header of a stored batch, as its readers may see it: without the verdicts or ids that follow it."""
+    into.MergeFromString(stored)
+    if _APPENDIX_TAG in stored:
+        into.DiscardUnknownFields()
+
+
+def _stored_header(header: types_pb2.BatchHeader, crc: int, path: str) -> bytes:
+    if not header.HasField("crc32c"):
+        stored = types_pb2.BatchHeader()
+        stored.CopyFrom(header)
+        stored.crc32c = crc
+        header = stored
+    header_bytes = header.SerializeToString()
+    # Fields of a later version are kept for those who understand them, but may not bloat the log's headers.
+    if len(header_bytes) > HEADER_BYTES_MAX:
+        raise InvalidArgument(f"the header has {len(header_bytes)} bytes, at most {HEADER_BYTES_MAX}", field=path)
+    return header_bytes
+
+
+def _in_range(value: int, low: int, high: int, field: str) -> None:
+    if not low <= value <= high:
+        raise InvalidArgument(f"{value} is not in {low} to {high}", field=field)
+
+
+HASH_SLOTS = 16_384
+"""Number of slots; also the largest number of partitions that keys can be assigned to. Frozen."""
+
+
+def slot_of(key: bytes) -> int:
+    """Hash slot of `key`, 0 to 16,383."""
+    return binascii.crc_hqx(key, 0) % HASH_SLOTS
+
+
+def partition_of(slot: int, partitions: int) -> PartitionId:
+    """The partition that `slot` belongs to: p with ``p * 16384 // n <= slot < (p + 1) * 16384 // n``."""
+    assert 0 <= slot < HASH_SLOTS
+    assert 1 <= partitions <= HASH_SLOTS
+    # p * S // n <= slot  <=>  p * S < (slot + 1) * n, and the largest such p is wanted.
+    return PartitionId(((slot + 1) * partitions - 1) // HASH_SLOTS)
+
+
+def partition_for_key(key: bytes, partitions: int) -> PartitionId:
+    return partition_of(slot_of(key), partitions)
+
+
+HEADER_BYTES = 48
+"""At least what the header of a bound batch takes, whatever is in it."""
+
+
+class Sized(Protocol):
+    """Records as they are counted: a batch, or what is going to share one."""
+
+    @property
+    def payload(self) -> bytes: ...
+    @property
+    def count(self) -> int: ...
+    @property
+    def size(self) -> int: ...
+
+
+@frozen
+class PlainRecords:
+    """Plain records that are not a batch yet, and how those of several requests become one.
+
+    A serialised ``RecordSet`` is nothing but its records, one after the other: joining the bytes of two sets joins the
+    sets. So a leader can make one batch of many small requests without taking any of them apart.
+
+    The records of one request, every number in range.
+    """
+
+    payload: bytes
+    """A serialised ``RecordSet``, not compressed."""
+    count: int
+    first_timestamp_ms: int
+    last_timestamp_ms: int
+    priority: int
+    """The highest of them."""
+
+    @property
+    def size(self) -> int:
+        return len(self.payload)
+
+
+def plain_records(records: Sequence[types_pb2.Record], field: str = "records") -> PlainRecords:
+    """`records` (1 to COUNT_MAX), checked. Raises InvalidArgument naming the record where one breaks a limit."""
+    assert 1 <= len(records) <= COUNT_MAX
+    payload, priority = _checked(records, field)
+    return PlainRecords(payload, len(records), records[0].timestamp_ms, records[-1].timestamp_ms, priority)
+
+
+def merge_records(parts: Sequence[PlainRecords]) -> CheckedBatch:
+    """One batch of all records of `parts` (at least one part), in order. Nothing of it needs to be checked again."""
+    payload = parts[0].payload if len(parts) == 1 else b"".join([part.payload for part in parts])
+    count, crc = sum(part.count for part in parts), crc32c(payload)
+    header = types_pb2.BatchHeader(
+        count=count,
+        raw_size=len(payload),
+        crc32c=crc,
+        first_timestamp_ms=parts[0].first_timestamp_ms,
+        last_timestamp_ms=parts[-1].last_timestamp_ms,
+        priority=max(part.priority for part in parts),
+    )
+    return CheckedBatch(
+        header.SerializeToString(), payload, count, crc, ProducerId(0), 0, 0, priority=header.priority
+    )  # fmt: skip

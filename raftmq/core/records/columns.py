@@ -1,0 +1,113 @@
+"""The records of a batch, field by field: for consumers, which make an object of their own of each record.
+
+To ask a parsed record for its fields takes ten times as long as to parse it, because each answer is made by a call from
+Python. So the same bytes are parsed a second time, as a message whose fields hold those of all records
+(``RecordColumns``): protobuf joins them, and one call returns a field of all records.
+
+A joined field says which value belongs to which record only where all records have the field, or none has. Where some
+have it, the records are asked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice, repeat
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from raftmq.core.records import kafka
+from raftmq.core.records.batch import open_record_set
+from raftmq.errors import KeyRequired
+from raftmq.internal.v1 import columns_pb2
+from raftmq.v1 import types_pb2
+
+Header = tuple[str, bytes]
+
+
+class Columns(NamedTuple):
+    """The n-th element of each field belongs to the n-th record. Some of them never end: stop with `offset_deltas`."""
+
+    offset_deltas: Sequence[int]
+    """Distances from the offset of the batch."""
+    keys: Iterable[bytes | None]
+    values: Iterable[bytes | None]
+    headers: Iterable[tuple[Header, ...]]
+    timestamps_ms: Iterable[int | None]
+    """None: the producer set none."""
+
+    def offsets(self, base: int) -> Sequence[int]:
+        """Those of the records, if the batch has the offset `base`."""
+        deltas = self.offset_deltas
+        return range(base, base + len(deltas)) if isinstance(deltas, range) else [base + delta for delta in deltas]
+
+
+def decode_columns(header: types_pb2.BatchHeader, payload: bytes) -> Columns:
+    """The records of a batch, in order. Raises as ``open_records``."""
+    record_set, raw = open_record_set(header, payload)
+    joined, records = _joined(record_set, raw), record_set.records
+
+    def column(values: Sequence[Any], read: Callable[[types_pb2.Record], Any]) -> Any:
+        if not values:
+            return repeat(None)
+        return values[:] if len(values) == len(records) else [read(record) for record in records]
+
+    deltas: Sequence[int] = range(len(records))
+    if joined.offset_delta:
+        deltas = [r.offset_delta if r.HasField("offset_delta") else n for n, r in enumerate(records)]
+    return Columns(
+        offset_deltas=deltas,
+        keys=column(joined.key, lambda record: record.key if record.HasField("key") else None),
+        values=column(joined.value, lambda record: record.value if record.HasField("value") else None),
+        headers=_headers(joined.headers, records) if joined.HasField("headers") else repeat(()),
+        timestamps_ms=column(joined.timestamp_ms, lambda record: record.timestamp_ms or None),
+    )
+
+
+def _headers(joined: columns_pb2.HeaderColumns, records: Sequence[types_pb2.Record]) -> list[tuple[Header, ...]]:
+    """The headers of each record. Records are asked only how many they have, unless a name or a value is empty."""
+    counts = list(map(len, map(attrgetter("headers"), records[:])))
+    if not len(joined.name) == len(joined.value) == sum(counts):
+        return [tuple([(header.name, header.value) for header in record.headers[:]]) for record in records]
+    pairs = zip(joined.name[:], joined.value[:], strict=True)
+    return list(map(tuple, map(islice, repeat(pairs), counts)))
+
+
+def first_without_key(header: types_pb2.BatchHeader, payload: bytes) -> int | None:
+    """The position of the first record without a key; None: all have one. Raises as ``open_records``."""
+    if header.codec == types_pb2.CODEC_KAFKA:
+        return kafka.first_without_key(payload, header.count)
+    record_set, raw = open_record_set(header, payload)
+    if len(columns_pb2.RecordColumns.FromString(raw).records.key) == header.count:
+        return None
+    return next((position for position, record in enumerate(record_set.records) if not record.HasField("key")), None)
+
+
+def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field: str) -> None:
+    """Raises KeyRequired for the first record of `batch` without a key, and as ``open_records``."""
+    if isinstance(batch, types_pb2.RecordBatch):
+        found = first_without_key(batch.header, batch.records)
+    else:
+        found = next((position for position, record in enumerate(batch) if not record.HasField("key")), None)
+    if found is not None:
+        raise KeyRequired(
+            f"record {found} has no key, and this topic keeps the newest record of each key",
+            field=f"{field}[{found}].key",
+            metadata={"position": str(found)},
+        )
+
+
+def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes | None]:
+    """The keys of all records, as ``open_record_set`` returns them."""
+    keys, records = _joined(record_set, raw).key, record_set.records
+    if len(keys) == len(records):
+        return keys
+    return [record.key if record.HasField("key") else None for record in records]
+
+
+def _joined(record_set: types_pb2.RecordSet, raw: bytes) -> columns_pb2.Columns:
+    """`raw`: what `record_set` was parsed of."""
+    if record_set.ByteSize() != len(raw):
+        # A field may occur several times in a record, of which the last counts. Protobuf never writes it so; joined,
+        # each would be taken for that of another record.
+        raw = record_set.SerializeToString()
+    return columns_pb2.RecordColumns.FromString(raw).records

@@ -1,0 +1,345 @@
+"""Batches as Kafka's clients make them (format 2), in the log and on their way back.
+
+A batch goes into the log as it came. Kafka's checksum covers everything from the attributes on, and exactly these bytes
+are the entry's payload: so one CRC-32C serves both, and whoever reads the batch back needs only the 21 bytes before.
+
+    base offset  length  leader epoch  magic  CRC │ attributes  last offset delta  timestamps  producer  count  records
+    made anew from the entry when it is read      │ payload: kept as it came, compressed or not
+
+Records of batches that came over gRPC are written anew for Kafka's clients, and those of Kafka's batches become a
+``RecordSet`` for everybody else (`record_set`).
+"""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Callable
+from typing import Any
+
+import lz4.frame
+import zstandard
+
+from raftmq.core.records.compression import RAW_SIZE_MAX
+from raftmq.core.records.entry import crc32c
+from raftmq.core.records.wire import varint
+from raftmq.errors import CorruptBatch, InvalidArgument
+from raftmq.v1 import types_pb2
+
+MAGIC = 2
+_PREFIX = struct.Struct(">qiibI")
+"""Base offset, length of what follows it, leader epoch, magic, CRC."""
+PREFIX_BYTES = _PREFIX.size
+_LENGTH_FROM = 12
+"""The length counts the bytes from here on."""
+_FIXED = struct.Struct(">hiqqqhii")
+"""Attributes, last offset delta, first and highest timestamp, producer id and epoch, first sequence, count."""
+
+_CODEC_BITS = 0x07
+_LOG_APPEND_TIME = 0x08
+_TRANSACTIONAL = 0x10
+_CONTROL = 0x20
+_HEADER_TRANSACTIONAL = 1
+"""``batch.FLAG_TRANSACTIONAL``."""
+EPOCH_MAX = 2**31 - 1
+SEQUENCES = 2**31
+"""Kafka's sequence numbers begin anew at 0 after so many."""
+
+_SNAPPY_FRAMES = b"\x82SNAPPY\0"
+"""Java's clients put blocks of snappy behind this and two version numbers, each block with its length before it."""
+_SNAPPY_FRAMES_FROM = 16
+
+
+def split_batches(data: bytes) -> list[bytes]:
+    """The batches in `data`, one after the other. Raises CorruptBatch."""
+    batches, at = [], 0
+    while at < len(data):
+        if at + PREFIX_BYTES + _FIXED.size > len(data):
+            raise CorruptBatch("a batch is cut short")
+        _, length, _, magic, _ = _PREFIX.unpack_from(data, at)
+        if magic != MAGIC:
+            raise InvalidArgument(f"batches of format {magic} are not taken, only those of format {MAGIC}")
+        end = at + _LENGTH_FROM + length
+        if length < PREFIX_BYTES - _LENGTH_FROM + _FIXED.size or end > len(data):
+            raise CorruptBatch(f"a batch says that it has {length} bytes, {len(data) - at - _LENGTH_FROM} are there")
+        batches.append(data[at:end])
+        at = end
+    return batches
+
+
+def read_batch(batch: bytes) -> types_pb2.RecordBatch:
+    """The batch as raftmq stores it. Raises CorruptBatch and InvalidArgument.
+
+    Its records are not looked at, as with other compressed batches: readers find out whether they are whole.
+    """
+    *_, crc = _PREFIX.unpack_from(batch)
+    payload = batch[PREFIX_BYTES:]
+    if crc32c(payload) != crc:
+        raise CorruptBatch("the batch is not as it was sent: its CRC-32C differs")
+    return types_pb2.RecordBatch(header=_header(payload, crc), records=payload)
+
+
+def _header(payload: bytes, crc: int) -> types_pb2.BatchHeader:
+    """What `payload` says of itself. Raises as ``read_batch``."""
+    attributes, last_delta, first_ms, last_ms, producer, epoch, sequence, count = _FIXED.unpack_from(payload)
+    if attributes & _CONTROL:
+        raise InvalidArgument("only coordinators end transactions")
+    if attributes & _CODEC_BITS >= len(_INFLATE):
+        raise InvalidArgument(f"codec {attributes & _CODEC_BITS} is not known here")
+    if count < 1 or last_delta != count - 1:
+        raise CorruptBatch(f"a batch of {count} records ends {last_delta} behind its first")
+    header = types_pb2.BatchHeader(
+        count=count,
+        codec=types_pb2.CODEC_KAFKA,
+        raw_size=len(payload),
+        crc32c=crc,
+        first_timestamp_ms=max(first_ms, 0),
+        last_timestamp_ms=max(last_ms, 0),
+    )
+    if producer >= 0:
+        if epoch < 0 or sequence < 0:
+            raise InvalidArgument("a producer with an id has an epoch and a sequence")
+        header.producer_id, header.producer_epoch, header.first_sequence = producer, epoch, sequence
+    if attributes & _TRANSACTIONAL:
+        header.flags = _HEADER_TRANSACTIONAL
+    return header
+
+
+def check_payload(header: types_pb2.BatchHeader, payload: bytes, field: str) -> None:
+    """Raise CorruptBatch or InvalidArgument unless `payload` is the part of a Kafka batch that is stored, and says the
+    same as `header`."""
+    if len(payload) < _FIXED.size:
+        raise CorruptBatch("a batch of Kafka's is cut short", field=f"{field}.records")
+    meant = _header(payload, header.crc32c)
+    for name in ("count", "raw_size", "producer_id", "producer_epoch", "flags"):
+        if getattr(header, name) != getattr(meant, name):
+            raise CorruptBatch(
+                f"the header says {getattr(header, name)}, the batch {getattr(meant, name)}",
+                field=f"{field}.header.{name}",
+            )
+    if header.first_sequence % SEQUENCES != meant.first_sequence:
+        raise CorruptBatch("the header names another sequence", field=f"{field}.header.first_sequence")
+
+
+_MARKER_KEY = struct.Struct(">hh")
+"""Version, and 0: aborted, 1: committed."""
+_MARKER_VALUE = struct.Struct(">hi")
+"""Version, and the coordinator's epoch."""
+
+
+def control_payload(producer_id: int, epoch: int, coordinator: int, wall_ms: int, *, commit: bool) -> bytes:
+    """The part that is stored of a control batch, which ends a transaction."""
+    fixed = _FIXED.pack(_TRANSACTIONAL | _CONTROL, 0, wall_ms, wall_ms, producer_id, epoch, -1, 1)
+    body = [b"\0", _zigzag(0), _zigzag(0)]
+    _put(body, _MARKER_KEY.pack(0, commit))
+    _put(body, _MARKER_VALUE.pack(0, coordinator % 2**31))
+    body.append(_zigzag(0))
+    joined = b"".join(body)
+    return fixed + _zigzag(len(joined)) + joined
+
+
+def length(payload: bytes) -> int:
+    """What the batch with this payload says to be long. Kafka's limit is 12 bytes more than a round number, and counts
+    12 more than this: so a batch that fits there fits here."""
+    return len(payload) + PREFIX_BYTES - _LENGTH_FROM
+
+
+# -- for readers that do not speak Kafka's protocol -----------------------------------------------------------------
+
+
+def record_set(payload: bytes, count: int) -> types_pb2.RecordSet:
+    """The records of a stored Kafka batch. Raises CorruptBatch where there are not `count` of them, or where they would
+    inflate to more than RAW_SIZE_MAX."""
+    attributes, _, first_ms, last_ms, *_ = _FIXED.unpack_from(payload)
+    body = _inflate(attributes & _CODEC_BITS, payload[_FIXED.size :])
+    found = types_pb2.RecordSet()
+    add, at = found.records.add, 0
+    by_log = attributes & _LOG_APPEND_TIME
+    try:
+        for _ in range(count):
+            _, at = _signed(body, at)
+            delta_ms, at = _signed(body, at + 1)  # one byte of attributes, which mean nothing
+            _, at = _signed(body, at)
+            key, at = _bytes(body, at)
+            value, at = _bytes(body, at)
+            record = add(key=key, value=value, timestamp_ms=max(last_ms if by_log else first_ms + delta_ms, 0))
+            headers, at = _signed(body, at)
+            for _ in range(headers):
+                name, at = _bytes(body, at)
+                content, at = _bytes(body, at)
+                record.headers.add(name=(name or b"").decode("utf-8", "replace"), value=content or b"")
+    except (IndexError, ValueError):
+        raise CorruptBatch("the records of a Kafka batch cannot be read") from None
+    if at != len(body):
+        raise CorruptBatch(f"behind the {count} records of a Kafka batch are {len(body) - at} bytes")
+    return found
+
+
+def first_without_key(payload: bytes, count: int) -> int | None:
+    """The position of the first record without a key in a stored Kafka batch; None: all have one. Steps from record to
+    record, and makes none of them. Raises CorruptBatch where there are not `count` records."""
+    body = _inflate(_FIXED.unpack_from(payload)[0] & _CODEC_BITS, payload[_FIXED.size :])
+    at = 0
+    try:
+        for position in range(count):
+            size, at = _signed(body, at)
+            following = at + size
+            _, at = _signed(body, at + 1)  # one byte of attributes, then the time
+            _, at = _signed(body, at)
+            key_size, at = _signed(body, at)
+            if key_size < 0:
+                return position
+            if not at + key_size <= following <= len(body):
+                raise ValueError
+            at = following
+    except (IndexError, ValueError):
+        raise CorruptBatch("the records of a Kafka batch cannot be read") from None
+    return None
+
+
+def _signed(data: bytes, at: int) -> tuple[int, int]:
+    """A number in zigzag form, and the position behind it."""
+    byte = data[at]
+    if byte < 0x80:
+        return byte >> 1 ^ -(byte & 1), at + 1
+    value, shift = byte & 0x7F, 7
+    while shift < 70:
+        at += 1
+        byte = data[at]
+        value |= (byte & 0x7F) << shift
+        if byte < 0x80:
+            return value >> 1 ^ -(value & 1), at + 1
+        shift += 7
+    raise ValueError("a number is longer than 64 bits")
+
+
+def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
+    size, at = _signed(data, at)
+    if size < 0:
+        return None, at
+    if at + size > len(data):
+        raise ValueError("bytes are cut short")
+    return data[at : at + size], at + size
+
+
+def _inflated(stream: Any, data: bytes) -> bytes:
+    """`stream`: a new decompressor of zlib or lz4."""
+    raw = bytes(stream.decompress(data, RAW_SIZE_MAX + 1))
+    if len(raw) <= RAW_SIZE_MAX and not stream.eof:
+        raise EOFError
+    return raw
+
+
+def _unsnappy(data: bytes) -> bytes:
+    if not data.startswith(_SNAPPY_FRAMES):
+        return _unsnappy_block(data, RAW_SIZE_MAX)
+    blocks, at, left = [], _SNAPPY_FRAMES_FROM, RAW_SIZE_MAX
+    while at < len(data):
+        size = int.from_bytes(data[at : at + 4], "big")
+        blocks.append(_unsnappy_block(data[at + 4 : at + 4 + size], left))
+        left -= len(blocks[-1])
+        at += 4 + size
+    return b"".join(blocks)
+
+
+def _unsnappy_block(block: bytes, limit: int) -> bytes:
+    import cramjam  # 1.5 MB, for a codec that only some of Kafka's clients use
+
+    try:
+        if cramjam.snappy.decompress_raw_len(block) > limit:
+            raise CorruptBatch(f"the records inflate to more than {RAW_SIZE_MAX} bytes")
+        return bytes(cramjam.snappy.decompress_raw(block))
+    except cramjam.DecompressionError as error:
+        raise RuntimeError(error) from None  # as lz4 says it
+
+
+def _unzstd(data: bytes) -> bytes:
+    with zstandard.ZstdDecompressor(max_window_size=RAW_SIZE_MAX).stream_reader(data) as stream:
+        return stream.read(RAW_SIZE_MAX + 1)
+
+
+_INFLATE: tuple[Callable[[bytes], bytes], ...] = (
+    bytes,
+    lambda data: _inflated(zlib.decompressobj(wbits=31), data),
+    _unsnappy,
+    lambda data: _inflated(lz4.frame.LZ4FrameDecompressor(), data),
+    _unzstd,
+)
+"""By the number of the codec. All but the first return RAW_SIZE_MAX + 1 bytes at most."""
+
+
+def _inflate(codec: int, data: bytes) -> bytes:
+    try:
+        raw = _INFLATE[codec](data)
+    except (zlib.error, zstandard.ZstdError, RuntimeError, EOFError, MemoryError):
+        raise CorruptBatch("the compressed records of a Kafka batch cannot be inflated") from None
+    if len(raw) > RAW_SIZE_MAX:
+        raise CorruptBatch(f"the records inflate to more than {RAW_SIZE_MAX} bytes")
+    return raw
+
+
+# -- for Kafka's clients ---------------------------------------------------------------------------------------------
+
+
+def write_batch(stored: types_pb2.StoredBatch, records: types_pb2.RecordSet | None, *, by_log: bool = False) -> bytes:
+    """A stored batch as Kafka's clients read it. `records`: its records; None: it is one of Kafka's batches. `by_log`:
+    its records have the time at which they were appended, and not what their producer says."""
+    payload = stored.records if records is None else _payload(stored, records)
+    if by_log:
+        attributes, last_delta, first_ms, _, *others = _FIXED.unpack_from(payload)
+        fixed = _FIXED.pack(attributes | _LOG_APPEND_TIME, last_delta, first_ms, stored.append_time_ms, *others)
+        payload = fixed + payload[_FIXED.size :]
+    return (
+        _PREFIX.pack(
+            stored.base_offset,
+            length(payload),
+            min(stored.leader_epoch, EPOCH_MAX),
+            MAGIC,
+            stored.header.crc32c if records is None and not by_log else crc32c(payload),
+        )
+        + payload
+    )
+
+
+def write_gap(end: int, leader_epoch: int) -> bytes:
+    """An empty batch whose last offset is `end` - 1. It moves a client's position to `end`, past offsets whose records
+    were removed by log compaction. Kafka keeps such a batch at the end of a compacted log for the same purpose."""
+    payload = _FIXED.pack(0, 0, -1, -1, -1, -1, -1, 0)
+    return _PREFIX.pack(end - 1, length(payload), min(leader_epoch, EPOCH_MAX), MAGIC, crc32c(payload)) + payload
+
+
+def _payload(stored: types_pb2.StoredBatch, found: types_pb2.RecordSet) -> bytes:
+    """The records without compression, and with their producer only if they belong to a transaction: readers compare it
+    with those whose transactions were aborted."""
+    first_ms = stored.header.first_timestamp_ms or stored.append_time_ms
+    highest_ms, delta = first_ms, 0
+    parts: list[bytes] = []
+    for position, record in enumerate(found.records):
+        delta = record.offset_delta if record.HasField("offset_delta") else position
+        at_ms = record.timestamp_ms or stored.append_time_ms
+        highest_ms = max(highest_ms, at_ms)
+        body = [b"\0", _zigzag(at_ms - first_ms), _zigzag(delta)]
+        _put(body, record.key if record.HasField("key") else None)
+        _put(body, record.value if record.HasField("value") else None)
+        body.append(_zigzag(len(record.headers)))
+        for header in record.headers:
+            _put(body, header.name.encode())
+            _put(body, header.value)
+        joined = b"".join(body)
+        parts += (_zigzag(len(joined)), joined)
+    attributes, producer, epoch = 0, -1, -1
+    if stored.header.flags & _HEADER_TRANSACTIONAL:
+        attributes, producer, epoch = _TRANSACTIONAL, stored.header.producer_id, stored.header.producer_epoch
+    fixed = _FIXED.pack(attributes, delta, first_ms, highest_ms, producer, epoch, -1, len(found.records))
+    return fixed + b"".join(parts)
+
+
+def _put(out: list[bytes], value: bytes | None) -> None:
+    if value is None:
+        out.append(b"\1")  # a length of -1
+    else:
+        out += (_zigzag(len(value)), value)
+
+
+def _zigzag(value: int) -> bytes:
+    return varint(value << 1 if value >= 0 else ~(value << 1))

@@ -1,0 +1,61 @@
+"""Batches with an id for each record, of which a leader appends only those that its partition does not know yet.
+
+The ids stand behind the batch's header in the log, so that replicas remember them without looking into the records.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from google.protobuf.message import DecodeError
+
+from raftmq.core.records.batch import CheckedBatch, check_message_id, merge_records, plain_records
+from raftmq.errors import InvalidArgument, MessageTooLarge
+from raftmq.internal.v1 import storage_pb2
+from raftmq.v1 import types_pb2
+
+RECORD_IDS_MAX = 1_000
+"""Of one batch: they lie in every scan of the log."""
+
+
+def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") -> None:
+    """Raises InvalidArgument unless `ids` may be those of `count` records."""
+    if len(ids) != count:
+        raise InvalidArgument(f"{len(ids)} ids for {count} plain records: each needs one", field=field)
+    if count > RECORD_IDS_MAX:
+        raise InvalidArgument(f"{count} ids, at most {RECORD_IDS_MAX}", field=field)
+    for position, record_id in enumerate(ids):
+        if not record_id:
+            raise InvalidArgument("is empty", field=f"{field}[{position}]")
+        check_message_id(record_id, f"{field}[{position}]")
+
+
+def named_batch(records: Sequence[types_pb2.Record], ids: Sequence[str], max_batch_bytes: int) -> CheckedBatch:
+    """A batch of `records` under `ids`, which are checked. Raises InvalidArgument, MessageTooLarge."""
+    batch = merge_records([plain_records(records)])
+    header_bytes = batch.header_bytes + storage_pb2.BatchRecordIds(ids=ids).SerializeToString()
+    batch = replace(batch, header_bytes=header_bytes, record_ids=tuple(ids))
+    if batch.size > max_batch_bytes:
+        raise MessageTooLarge(f"records and ids have {batch.size} bytes, at most {max_batch_bytes}", field="records")
+    return batch
+
+
+def only(batch: CheckedBatch, positions: Sequence[int]) -> CheckedBatch:
+    """The records of a ``named_batch`` at some `positions`, which ascend, with their ids."""
+    if len(positions) == batch.count:
+        return batch
+    records = types_pb2.RecordSet.FromString(batch.payload).records
+    ids = [batch.record_ids[position] for position in positions]
+    return named_batch([records[position] for position in positions], ids, 2 * batch.size)
+
+
+def read_record_ids(stored: bytes, count: int) -> tuple[str, ...]:
+    """The ids behind the header of a batch of `count` records. Raises ValueError where no leader writes that."""
+    try:
+        ids = tuple(storage_pb2.BatchRecordIds.FromString(stored).ids)
+    except DecodeError:
+        raise ValueError("ids of records that cannot be read") from None
+    if not len(ids) == len(set(ids) - {""}) == count:
+        raise ValueError(f"{len(set(ids) - {''})} different ids for {count} records")
+    return ids

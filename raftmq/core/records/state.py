@@ -1,0 +1,152 @@
+"""A committed entry that must not be skipped and cannot be applied; and how bodies of entries are read."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from enum import IntEnum
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError, Message
+from google.protobuf.unknown_fields import UnknownFieldSet
+
+from raftmq.common.ids import LogIndex, Offset, WallMs
+from raftmq.core.records.entry import LogEntry
+
+
+class StateKind(IntEnum):
+    """Second part of a ``state`` key. The numbers are on disk: never change or reuse one."""
+
+    APPLIED = 1
+    """How far the log is applied, and the numbers that go with it. One row, empty key."""
+    PRODUCER = 2
+    """One row a producer; the key is its id, 8 bytes big-endian."""
+    MESSAGE_ID = 3
+    """One row a message id that is remembered; the key is its number, 8 bytes big-endian."""
+    ABORTED = 4
+    """One row a transaction that was aborted; the key is the offset of its end, 8 bytes big-endian."""
+    CONSUMER_GROUP = 16
+    """One row a consumer group; the key is its name."""
+    COMMITTED_OFFSET = 17
+    """One row a committed offset; the key is the group's name, the topic id and the partition."""
+    PENDING_OFFSETS = 18
+    """One row a producer whose transaction commits offsets in a group; the key is the group's name and the producer's
+    id."""
+    TRANSACTION = 19
+    """One row a transactional id; the key is the id."""
+    QUEUE_GROUP = 20
+    """One row a queue group; the key of it and of all of its rows begins with its number, 8 bytes big-endian."""
+    QUEUE_OPEN = 21
+    """One row a page of offsets that are open in a group; the number of the page follows."""
+    QUEUE_LEASE = 22
+    """One row a lease; its number follows."""
+    QUEUE_RECORDS = 23
+    """One row a page of records of which a group knows something; the number of the page follows."""
+    QUEUE_PARKED = 24
+    """One row a parked record; its offset follows."""
+    QUEUE_PROCESSED = 25
+    """One row a key that was processed; its number follows."""
+    QUEUE_HELD = 26
+    """One row a record that outlives the log; the key is its offset alone, 8 bytes big-endian."""
+    METADATA = 32
+    """All rows of the controller's group; ``metadata/rows.py`` describes their keys."""
+
+
+class TopicKind(IntEnum):
+    """Chooses the state machine of a topic's partitions. The numbers are on disk: never change or reuse one."""
+
+    RECORDS = 0
+    """Of users."""
+    CONSUMER_GROUPS = 1
+    """Internal: each partition coordinates the consumer groups whose names hash to it."""
+    TRANSACTIONS = 2
+    """Internal: each partition coordinates the transactions whose ids hash to it."""
+
+
+MessageT = TypeVar("MessageT", bound=Message)
+
+
+class PoisonEntry(Exception):
+    """A committed entry cannot be applied: its group stops here, on every replica alike.
+
+    Skipping it would let replicas drift apart: one that understands the entry applies it, one that does not goes on
+    without. The message says what is wrong. The state is as it was before the entry.
+    """
+
+
+def poison(entry: LogEntry, reason: str) -> PoisonEntry:
+    return PoisonEntry(f"entry {entry.index} of term {entry.term} {reason}")
+
+
+class StateMachine:
+    """What every replica knows of its group's log, as far as it is applied. Not thread-safe; performs no IO."""
+
+    def __init__(self) -> None:
+        self.applied_index = LogIndex(0)
+        self.next_offset = Offset(0)
+        """The offset that the next record gets. 0 where the log holds no records; so is `log_start_offset`."""
+        self.log_start_offset = Offset(0)
+        self.raft_start = LogIndex(1)
+        """First entry that a replica may still have to get by an append, or that holds records which can be read."""
+        self.log_tick = 0
+        """Milliseconds during which the group has had a leader so far."""
+        self.wall_ms = WallMs(0)
+        """The newest wall-clock time stamp."""
+
+    @property
+    def last_stable_offset(self) -> Offset:
+        """Readers end here: where the first open transaction begins, or at `next_offset`."""
+        return self.next_offset
+
+    @property
+    def whole_from(self) -> Offset:
+        """From here on no record is missing: what lies before was removed, or replaced by a newer record of its key."""
+        return self.log_start_offset
+
+    def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        """Take over the rows of an earlier run (none: an empty log), as they were at their applied index.
+
+        Raises CorruptState where they cannot have been written by one.
+        """
+        assert self.applied_index == 0, "restore comes before the first entry"
+        try:
+            self._restore(stored)
+        except (AssertionError, DecodeError, KeyError, OverflowError, ValueError, struct.error) as error:
+            raise CorruptState(str(error)) from error
+
+    def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
+        raise NotImplementedError
+
+
+class CorruptState(ValueError):
+    """Stored rows of derived state that cannot be what a state machine wrote. The message says why."""
+
+
+def parse_strictly(message_class: type[MessageT], body: bytes) -> MessageT:
+    """A message of `message_class`; a field that this version does not know is an error, not something to ignore.
+
+    Raises ValueError with a reason.
+    """
+    try:
+        message = message_class.FromString(body)
+    except DecodeError:
+        raise ValueError(f"{len(body)} bytes are not a {message_class.DESCRIPTOR.name}") from None
+    unknown = unknown_field(message)
+    if unknown is not None:
+        raise ValueError(f"{unknown} is not known to this version")
+    return message
+
+
+def unknown_field(message: Message) -> str | None:
+    """Name of the first field in `message`, or in a message inside it, that its definition does not have."""
+    unknown_fields = UnknownFieldSet(message)
+    if len(unknown_fields):
+        return f"field {unknown_fields[0].field_number} of {message.DESCRIPTOR.name}"
+    for descriptor, value in message.ListFields():
+        if descriptor.message_type is None:
+            continue
+        for inner in value if descriptor.is_repeated else (value,):
+            unknown = unknown_field(inner)
+            if unknown is not None:
+                return unknown
+    return None

@@ -1,0 +1,166 @@
+"""Commands of transactions: bodies of COMMAND entries. Frozen per version; a new command needs a new version.
+
+One entry holds what came in one pass of the leader's loop. Each change is a request: what becomes of it is decided when
+it is applied, by every replica alike.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import LogIndex, ProducerId
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.core.consumer_groups.commands import key_from_proto, key_to_proto
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.records.state import PoisonEntry, parse_strictly
+from raftmq.internal.v1 import storage_pb2, transactions_pb2
+
+VERSION = 1
+NUMBERED_VERSION = 2
+"""Of commands about an end that has a number, or is to get one."""
+
+
+@frozen
+class TakeOver:
+    """See ``transaction.take_over``."""
+
+    timeout_ms: int
+    new_producer_id: ProducerId
+    expected_producer_id: int = 0
+    """0: whoever has the id."""
+    expected_epoch: int = 0
+
+
+@frozen
+class Enlist:
+    producer_id: int
+    producer_epoch: int
+    partitions: tuple[TopicPartition, ...] = ()
+    groups: tuple[str, ...] = ()
+
+
+@frozen
+class End:
+    producer_id: int
+    producer_epoch: int
+    commit: bool
+    new_producer_id: ProducerId
+    keep_epoch: bool = False
+    numbered: bool = False
+    """With `keep_epoch`: it gets a number. See ``transaction.End``."""
+
+
+@frozen
+class Abort:
+    """`producer_id` 0: whatever is open."""
+
+    new_producer_id: ProducerId
+    producer_id: int = 0
+    producer_epoch: int = 0
+
+
+@frozen
+class Finish:
+    """All parts know the end of this producer's transaction."""
+
+    producer_id: int
+    producer_epoch: int
+    number: int = 0
+
+
+@frozen
+class Forget:
+    """The id goes, if it has not been used after this log tick."""
+
+    unused_since: int
+
+
+Change = TakeOver | Enlist | End | Abort | Finish | Forget
+
+
+@frozen
+class Trim:
+    """Entries before `raft_start` are needed by nobody: what they led to is in the state."""
+
+    raft_start: LogIndex
+
+
+@frozen
+class Changes:
+    """Each with its transactional id."""
+
+    changes: tuple[tuple[str, Change], ...]
+
+
+TransactionsCommand = Trim | Changes
+
+_CLASSES: dict[str, type[Change]] = {
+    "begin": TakeOver, "enlist": Enlist, "end": End, "abort": Abort, "finish": Finish, "forget": Forget,
+}  # fmt: skip
+"""By their fields in ``TransactionChange``."""
+_FIELDS = {cls: name for name, cls in _CLASSES.items()}
+
+
+def version_of(command: TransactionsCommand) -> int:
+    """The one version in which `command` may be proposed, once the cluster version allows it."""
+    changes = command.changes if isinstance(command, Changes) else ()
+    return NUMBERED_VERSION if any(_is_numbered(change) for _, change in changes) else VERSION
+
+
+def _is_numbered(change: Change) -> bool:
+    return (isinstance(change, End) and change.numbered) or (isinstance(change, Finish) and change.number > 0)
+
+
+def encode(command: TransactionsCommand) -> bytes:
+    match command:
+        case Trim(raft_start):
+            message = transactions_pb2.TransactionsCommand(trim=storage_pb2.TrimCommand(raft_start=raft_start))
+        case Changes(changes):
+            message = transactions_pb2.TransactionsCommand(changes=transactions_pb2.TransactionChanges())
+            message.changes.changes.extend(_to_proto(name, change) for name, change in changes)
+    return message.SerializeToString()
+
+
+def decode(body: bytes, version: int) -> TransactionsCommand:
+    """The command in an entry's body. Raises PoisonEntry where this version does not understand all of it."""
+    if not VERSION <= version <= NUMBERED_VERSION:
+        raise PoisonEntry(
+            f"a command of version {version}; this node understands {NUMBERED_VERSION} and must be upgraded"
+        )
+    try:
+        command = _read(parse_strictly(transactions_pb2.TransactionsCommand, body))
+    except ValueError as error:
+        raise PoisonEntry(f"a command that cannot be read: {error}") from None
+    if version != version_of(command):
+        raise PoisonEntry(f"what it says is of version {version_of(command)}, its header says {version}")
+    return command
+
+
+def _read(message: transactions_pb2.TransactionsCommand) -> TransactionsCommand:
+    """Raises ValueError."""
+    match message.WhichOneof("command"):
+        case "trim":
+            return Trim(LogIndex(message.trim.raft_start))
+        case "changes":
+            return Changes(tuple((change.id, _from_proto(change)) for change in message.changes.changes))
+        case _:
+            raise ValueError("a command without content")
+
+
+def _to_proto(name: str, change: Change) -> transactions_pb2.TransactionChange:
+    content: Any = to_fields(change)
+    if isinstance(change, Enlist):
+        content["partitions"] = [key_to_proto(key) for key in change.partitions]
+    return transactions_pb2.TransactionChange(id=name, **{_FIELDS[type(change)]: content})
+
+
+def _from_proto(message: transactions_pb2.TransactionChange) -> Change:
+    name = message.WhichOneof("change")
+    if name is None or not message.id:
+        raise ValueError("a change without content, or of no id")
+    content = getattr(message, name)
+    if name == "enlist":
+        partitions = tuple(key_from_proto(key) for key in content.partitions)
+        return from_message(Enlist, content, partitions=partitions)
+    return from_message(_CLASSES[name], content)

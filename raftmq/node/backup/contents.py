@@ -1,0 +1,346 @@
+"""Reads a backup and checks it: log entries must be contiguous, each state must match its log, and the metadata must be
+replayable."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from itertools import takewhile
+from pathlib import Path
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, Offset, PartitionId
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.machines import LogMachine, new_machine
+from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
+from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.records.entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows
+from raftmq.core.records.state import PoisonEntry, TopicKind
+from raftmq.node.backup.files import (
+    DamagedBackup,
+    FileEntry,
+    Manifest,
+    MissingPartition,
+    NoBackup,
+    read_manifest,
+    read_parts,
+)
+from raftmq.node.interfaces import (
+    SnapshotBase,
+    SnapshotEnd,
+    SnapshotEntries,
+    SnapshotHead,
+    SnapshotPart,
+    SnapshotState,
+    StateKind,
+    WriteOp,
+)
+from raftmq.node.replica.snapshots.install import IncomingSnapshot
+
+NOT_THERE = "it was not on the disk that was backed up"
+METADATA_GENERATION = Generation(CONTROLLER_GROUP + 1)
+"""The generation that a restore writes the metadata to."""
+
+
+class MetadataLog:
+    """Builds the metadata image from the parts of a backup's metadata file.
+
+    If the cluster had truncated its metadata log, the file starts with a snapshot: head, state, end, and the entries up
+    to the index of the state. Otherwise it starts with the first entry of the log. Later entries follow in both cases.
+    """
+
+    def __init__(self) -> None:
+        self._machine = MetadataMachine()
+        self.end: LogEntry | None = None
+        self.snapshot: IncomingSnapshot | None = None
+        """The snapshot that the file starts with, if any."""
+        self._snapshot_end: SnapshotEnd | None = None
+
+    @property
+    def image(self) -> MetadataImage:
+        return self._machine.image
+
+    @property
+    def next_index(self) -> LogIndex:
+        return LogIndex(self._machine.applied_index + 1)
+
+    def take(self, part: SnapshotPart) -> None:
+        """Add the next part. Raises CorruptEntry, and PoisonEntry for entries that this version does not understand."""
+        if self.snapshot is not None and not self.snapshot.is_whole:
+            self._continue_snapshot(self.snapshot, part)
+        elif isinstance(part, SnapshotEntries):
+            self._replay(part.entries)
+        elif isinstance(part, SnapshotHead) and self.end is None:
+            self.snapshot = IncomingSnapshot(METADATA_GENERATION, part, None)
+        else:
+            raise CorruptEntry("there is something else among the entries of the log")
+
+    def _continue_snapshot(self, snapshot: IncomingSnapshot, part: SnapshotPart) -> None:
+        if isinstance(part, SnapshotHead):
+            raise CorruptEntry("the snapshot has a second head")
+        if isinstance(part, SnapshotEnd):
+            self._snapshot_end = part  # It can only be checked after the entries.
+        else:
+            snapshot.take(part)
+        if self._snapshot_end is not None and snapshot.next_index > snapshot.meta.index:
+            snapshot.take(self._snapshot_end)
+            assert isinstance(snapshot.machine, MetadataMachine)
+            self._machine, self.end = snapshot.machine, snapshot.end
+
+    def _replay(self, entries: Iterable[LogEntry]) -> None:
+        for entry in entries:
+            chain = CHAIN_START if self.end is None else self.end.chain
+            if entry.index != self.next_index or not chain_follows(chain, entry):
+                raise CorruptEntry(f"entry {entry.index} does not continue the metadata's log")
+            self._machine.apply(entry)
+            self.end = entry
+
+
+@frozen
+class Held:
+    topic: TopicRecord
+    partition: PartitionRecord
+    file: FileEntry
+    tail: FileEntry | None = None
+
+    @property
+    def key(self) -> TopicPartition:
+        return TopicPartition(self.topic.topic_id, self.partition.partition)
+
+    @property
+    def name(self) -> str:
+        return f"partition {self.partition.partition} of {self.topic.name}"
+
+
+@frozen
+class Backup:
+    """A backup whose manifest and metadata have been read."""
+
+    directory: Path
+    manifest: Manifest
+    metadata: MetadataLog
+    partitions: tuple[Held, ...]
+    """Sorted by topic id and partition number."""
+    missing: tuple[MissingPartition, ...]
+    """Partitions that could not be read, in the same order. They are restored without records."""
+    left_out: tuple[TopicRecord, ...]
+    """Topics that were created during the backup. They are not restored."""
+
+    def ends(self) -> dict[TopicPartition, Offset]:
+        """For every partition with records the offset that the next record will get."""
+        ends = {
+            held.key: _end(self.directory, held) for held in self.partitions if held.topic.kind is TopicKind.RECORDS
+        }
+        return ends | {
+            TopicPartition(self.metadata.image.topics[missing.topic].topic_id, PartitionId(missing.partition)): Offset(
+                0
+            )
+            for missing in self.missing
+        }
+
+    def metadata_entries(self) -> Iterator[SnapshotEntries]:
+        parts = read_parts(self.directory, self.manifest.files[0])
+        return (part for part in parts if isinstance(part, SnapshotEntries))
+
+
+def open_backup(directory: Path) -> Backup:
+    """Read the manifest and the metadata, but not the partitions yet. Raises NoBackup and DamagedBackup."""
+    manifest = read_manifest(directory)
+    files = {GroupId(file.group): file for file in manifest.files}
+    if not manifest.files or manifest.files[0].group != CONTROLLER_GROUP:
+        raise DamagedBackup("the manifest names no metadata")
+    metadata = MetadataLog()
+    try:
+        for part in read_parts(directory, manifest.files[0]):
+            metadata.take(part)
+    except CorruptEntry as error:
+        raise DamagedBackup(f"the metadata: {error}") from error
+    except PoisonEntry as error:
+        raise NoBackup(f"this raftmq is older than the cluster that was backed up: {error}") from error
+    if metadata.end is None:
+        raise DamagedBackup("the metadata is incomplete")
+    problems = {GroupId(missing.group): missing.problem for missing in manifest.missing}
+    tails = {GroupId(file.group): file for file in manifest.tails}
+    held: list[Held] = []
+    missing: list[MissingPartition] = []
+    left_out: list[TopicRecord] = []
+    for topic in sorted(metadata.image.topics.values(), key=lambda topic: topic.topic_id):
+        if not any(partition.group in files or partition.group in problems for partition in topic.partitions):
+            left_out.append(topic)
+            continue
+        for partition in topic.partitions:
+            if partition.group in files:
+                held.append(Held(topic, partition, files[partition.group], tails.get(partition.group)))
+            else:
+                why = problems.get(partition.group, NOT_THERE)
+                missing.append(MissingPartition(partition.group, topic.name, partition.partition, why))
+    return Backup(directory, manifest, metadata, tuple(held), tuple(missing), tuple(left_out))
+
+
+class PartitionParts:
+    """Reads one partition from a backup. Its methods raise DamagedBackup if the file is damaged or incomplete."""
+
+    def __init__(self, directory: Path, held: Held, generation: Generation) -> None:
+        self._name = held.name
+        self._parts = read_parts(directory, held.file)
+        self._state: list[SnapshotState] = []
+        head = next(self._parts, None)
+        if not isinstance(head, SnapshotHead):
+            raise DamagedBackup(f"{self._name} does not begin with its head")
+        for part in self._parts:
+            if isinstance(part, SnapshotEnd):
+                self._end = part
+                break
+            if not isinstance(part, SnapshotState):
+                raise DamagedBackup(f"{self._name} has no whole state before its log")
+            self._state.append(part)
+        else:
+            raise DamagedBackup(f"{self._name} has no whole state")
+        with _naming(self._name):
+            self.snapshot = IncomingSnapshot(generation, head, held.topic.kind)
+
+    def entries(self) -> Iterator[list[WriteOp]]:
+        """Yield the write operations for the base and the log, part by part. After the last part the whole partition
+        has been checked."""
+        for part in self._parts:
+            if not isinstance(part, SnapshotBase | SnapshotEntries):
+                raise DamagedBackup(f"{self._name}: there is something else among the entries of its log")
+            with _naming(self._name):
+                ops = self.snapshot.take(part)
+            yield ops
+        with _naming(self._name):
+            for state in self._state:
+                self.snapshot.take(state)
+            self.snapshot.take(self._end)
+
+
+def read_tail(directory: Path, held: Held) -> Iterator[tuple[LogEntry, ...]]:
+    """Yield the entries between a partition's state and the cut, part by part. Raises DamagedBackup."""
+    if held.tail is None:
+        return
+    head = next(read_parts(directory, held.file), None)
+    if not isinstance(head, SnapshotHead):
+        raise DamagedBackup(f"{held.name} does not begin with its head")
+    index, chain = head.meta.index, head.chain
+    for part in _entries_of(read_parts(directory, held.tail, is_tail=True)):
+        entries = tuple(entry for entry in part.entries if entry.index <= held.tail.last_index)
+        for entry in entries:
+            if entry.index != index + 1 or not chain_follows(chain, entry):
+                raise DamagedBackup(f"{held.name}: entry {entry.index} does not continue the log")
+            index, chain = entry.index, entry.chain
+        if entries:
+            yield entries
+    if index != held.tail.last_index:
+        raise DamagedBackup(f"{held.name}: the log ends before entry {held.tail.last_index}")
+
+
+def read_entries(directory: Path, held: Held) -> Iterator[LogEntry]:
+    """Yield all log entries of a partition, up to the cut. Raises DamagedBackup."""
+    for part in read_parts(directory, held.file):
+        if isinstance(part, SnapshotEntries):
+            yield from part.entries
+    for entries in read_tail(directory, held):
+        yield from entries
+
+
+def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> LogMachine:
+    """Return the state at the start of a partition's file. Raises DamagedBackup, with `name` in the text."""
+    machine, state = new_machine(kind), takewhile(lambda part: not isinstance(part, SnapshotEnd), parts)
+    try:
+        machine.restore([row for part in state if isinstance(part, SnapshotState) for row in part.rows])
+    except (AssertionError, ValueError) as error:
+        raise DamagedBackup(f"{name}: the state cannot be read: {error}") from error
+    return machine
+
+
+def read_machine(directory: Path, held: Held) -> LogMachine:
+    """Return a partition's state at the cut, without reading the log before its tail. Raises DamagedBackup, and
+    NoBackup if this version does not understand the tail."""
+    machine = read_state(read_parts(directory, held.file), held.topic.kind, held.name)
+    try:
+        for entries in read_tail(directory, held):
+            for entry in entries:
+                machine.apply(entry)
+    except PoisonEntry as error:
+        raise NoBackup(f"this raftmq is older than the cluster that was backed up: {error}") from error
+    return machine
+
+
+@contextmanager
+def _naming(name: str) -> Iterator[None]:
+    """Convert CorruptEntry to DamagedBackup, with `name` in the text."""
+    try:
+        yield
+    except CorruptEntry as error:
+        raise DamagedBackup(f"{name}: {error}") from error
+
+
+@frozen
+class Checked:
+    """The result for one partition. `problem`: what is wrong with the partition; empty: nothing."""
+
+    held: Held
+    first_offset: Offset = Offset(0)
+    """The offset of the first record that can be read."""
+    next_offset: Offset = Offset(0)
+    problem: str = ""
+
+
+@frozen
+class Verdict:
+    manifest: Manifest
+    partitions: tuple[Checked, ...]
+    missing: tuple[MissingPartition, ...] = ()
+
+    @property
+    def is_damaged(self) -> bool:
+        """Whether the backup is not what was written, and cannot be restored."""
+        return any(partition.problem for partition in self.partitions)
+
+    @property
+    def is_sound(self) -> bool:
+        """Whether all of the cluster is there, undamaged."""
+        return not (self.is_damaged or self.missing)
+
+
+def check(directory: Path, on_progress: Callable[[int], None] = lambda _: None) -> Verdict:
+    """Check all partitions of a backup. Raises NoBackup, and DamagedBackup if the manifest or the metadata cannot be
+    used. `on_progress` is called with the number of bytes checked so far."""
+    backup = open_backup(directory)
+    checked, size = [], backup.manifest.files[0].bytes
+    for held in backup.partitions:
+        checked.append(_check(directory, held))
+        size += held.file.bytes
+        on_progress(size)
+    return Verdict(backup.manifest, tuple(checked), backup.missing)
+
+
+def _check(directory: Path, held: Held) -> Checked:
+    try:
+        parts = PartitionParts(directory, held, Generation(1))
+        for _ in parts.entries():
+            pass
+        machine = parts.snapshot.machine if held.tail is None else read_machine(directory, held)
+    except DamagedBackup as damage:
+        return Checked(held, problem=str(damage))
+    return Checked(held, machine.log_start_offset, machine.next_offset)
+
+
+def _end(directory: Path, held: Held) -> Offset:
+    """The partition's next offset. It is in the tail or in the first row of the state; the rest is not read."""
+    if held.tail is not None:
+        return max(entries[-1].next_offset for entries in read_tail(directory, held))
+    for part in read_parts(directory, held.file):
+        if isinstance(part, SnapshotState):
+            machine = PartitionMachine()
+            machine.restore([row for row in part.rows if row[0] is StateKind.APPLIED])
+            return machine.next_offset
+    raise DamagedBackup(f"{held.name} has no state")
+
+
+def _entries_of(parts: Iterator[SnapshotPart]) -> Iterator[SnapshotEntries]:
+    for part in parts:
+        if not isinstance(part, SnapshotEntries):
+            raise DamagedBackup("there is something else among the entries of a log")
+        yield part

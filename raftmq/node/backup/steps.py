@@ -1,0 +1,93 @@
+"""A total order on the steps of a transactional producer, derived from the state of any log that it has touched.
+
+A producer runs one transaction at a time, and starts the next one only after every participant (a partition or a
+consumer group) has the marker of the previous one. Each end moves the producer to a new `Position`. Its steps therefore
+happen in this order, whichever logs they are written to::
+
+    position 1                              position 2
+    ... SETTLED < OPENED < WROTE  <  DECIDED < MARKED < SETTLED < OPENED < WROTE  <  ...
+        coordinator        participants     |  participants   coordinator
+                                       coordinator
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import IntEnum
+from typing import NamedTuple
+
+from raftmq.common.ids import ProducerId
+from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.machines import LogMachine
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.producers import ProducerState
+from raftmq.core.transactions.transaction import State, Transaction
+
+Participant = TopicPartition | str
+"""A partition, or the name of a consumer group."""
+
+
+class Position(NamedTuple):
+    """The position of a producer between two transactions. An end either raises the epoch or, for Kafka's older
+    clients, keeps the epoch and raises the number (see ``transactions.transaction.End``)."""
+
+    epoch: int
+    number: int
+
+
+class Phase(IntEnum):
+    DECIDED = 0
+    """The coordinator has logged the end that leads to this position."""
+    MARKED = 1
+    """A participant has the marker of that end."""
+    SETTLED = 2
+    """The coordinator knows that all participants have the marker."""
+    OPENED = 3
+    """The coordinator has enlisted the first participant of the transaction that starts at this position."""
+    WROTE = 4
+    """A participant has records, offsets or acknowledgements of that transaction."""
+
+
+class Step(NamedTuple):
+    position: Position
+    phase: Phase
+
+
+def partition_step(state: ProducerState) -> Step:
+    """Return a producer's latest step in a partition. A participant sees only the ends of transactions that it took
+    part in, so the number of a WROTE step is a lower bound."""
+    return Step(Position(state.epoch, state.last_end), Phase.MARKED if state.transaction is None else Phase.WROTE)
+
+
+def group_step(machine: GroupsMachine, name: str, producer_id: ProducerId) -> Step:
+    """Return a producer's latest step in a consumer group, with the same lower bound as `partition_step`."""
+    state, group = machine.producers[name, producer_id], machine.groups.get(name)
+    is_open = group is not None and bool(group.pending.of(producer_id))
+    return Step(Position(state.epoch, state.last_end), Phase.WROTE if is_open else Phase.MARKED)
+
+
+def participant_steps(machine: LogMachine, key: TopicPartition) -> Iterator[tuple[Participant, ProducerId, Step]]:
+    """Yield each producer's latest step in the partition `key`, or in each consumer group of a group coordinator."""
+    if isinstance(machine, GroupsMachine):
+        for name, producer_id in machine.producers:
+            yield name, producer_id, group_step(machine, name, producer_id)
+    elif isinstance(machine, PartitionMachine):
+        is_used = machine.transactions.began is not None
+        for producer_id, state in machine.producers:
+            if is_used or state.transaction is not None:
+                yield key, producer_id, partition_step(state)
+
+
+def coordinator_steps(row: Transaction) -> dict[ProducerId, Step]:
+    """Return the latest step of a transactional id's producer, and of the previous one if its epochs just ran out."""
+    end, phase = row.ended, Phase.DECIDED if row.state.is_ending else Phase.SETTLED
+    steps = {} if end is None else {end.producer_id: Step(Position(end.epoch_after, end.number), phase)}
+    number = end.number if end is not None and end.is_of(row.producer_id, row.epoch) else 0
+    steps[row.producer_id] = Step(Position(row.epoch, number), Phase.OPENED if row.state is State.OPEN else phase)
+    return steps
+
+
+def participants(row: Transaction) -> frozenset[Participant]:
+    """Return the participants of a transaction that is open or ending."""
+    return row.partitions | row.groups

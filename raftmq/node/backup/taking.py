@@ -1,0 +1,569 @@
+"""Makes a backup of a running cluster. The package's docstring says what is read in which order.
+
+The backup reads a partition's state first and its log later. In between, the log may lose its oldest records, by
+retention or because a queue has finished with them. Then the backup reads the state again, and also the states of all
+partitions in later stages (see `in_stages`).
+
+If the cluster uses transactions, the backup also reads the entries that follow each state, until ``cut`` has found a
+consistent cut. It does so right after the states, while these tails are short, and again if a state was read again.
+
+A partition that cannot be read, as its disks are lost or damaged, does not prevent the backup of the others. The
+manifest names it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Protocol
+
+from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
+from raftmq.core.metadata.topics import TRANSACTIONS_TOPIC
+from raftmq.core.records.entry import CorruptEntry, chain_follows
+from raftmq.core.records.state import PoisonEntry, TopicKind
+from raftmq.errors import DataLoss, NotFound, PreconditionFailed, RaftmqError, Unavailable
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.backup import files
+from raftmq.node.backup.contents import NOT_THERE, MetadataLog, read_state
+from raftmq.node.backup.cut import ConsistentCut, Tail
+from raftmq.node.backup.files import FileEntry, Manifest, MissingPartition, NoBackup, PartFile
+from raftmq.node.backup.offline import DiskSource
+from raftmq.node.interfaces import SnapshotBase, SnapshotEnd, SnapshotEntries, SnapshotHead, SnapshotPart, SnapshotState
+from raftmq.node.replica.snapshots.install import IncomingSnapshot
+from raftmq.node.replica.snapshots.outgoing import StateRow, digest
+from raftmq.node.transport.codec import MalformedFrame
+from raftmq.node.transport.snapshot_codec import decode_part
+from raftmq.version import __version__
+
+AT_ONCE = 4
+"""Partitions that are read in parallel."""
+ENDS_AT_ONCE = 64
+"""Partitions whose leaders are asked in parallel for the end of the log: that costs little, and those without a leader
+let the backup wait."""
+PATIENCE_S, STATE_PAUSE_S = 60.0, 1.0
+"""How long the backup asks for the states of the partitions that it cannot read, all together, and the pause between
+two rounds: a node that restarts, or a replica that is being repaired after damage, needs time before it can answer."""
+END_WITHIN_S = 10.0
+"""How long it waits in each round for a partition's leader."""
+RETAKEN_MAX = 20
+"""How many times the backup tries to copy a partition's log before it gives up."""
+ROUNDS_MAX = 100
+"""How many times the backup reads the tails of all logs before it gives up on a consistent cut."""
+
+
+class Source(Protocol):
+    """The cluster that is backed up. ``raftmq.client.cluster.Backups`` implements this. `node_id` 0 means any node."""
+
+    async def log_end(self, group_id: int) -> int: ...
+    async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]: ...
+    def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]: ...
+    async def learn(self, node_ids: Sequence[int]) -> None: ...
+
+
+@dataclass(slots=True)
+class Progress:
+    """How far the backup has come, for a progress display."""
+
+    partitions: int = 0
+    """All partitions to back up."""
+    states: int = 0
+    """Partitions whose state has been read."""
+    done: int = 0
+    """Partitions whose state and log have been read."""
+    bytes: int = 0
+    """Bytes read so far."""
+    waiting_for: str = ""
+    """A partition that cannot be read now, and is tried again."""
+
+
+@dataclass(slots=True, eq=False)
+class _Wanted:
+    """A partition to back up, and what has been read of it."""
+
+    topic: TopicRecord
+    partition: PartitionRecord
+    stage: int = 0
+    end: LogIndex = LogIndex(0)
+    """The end of the log when the backup asked for it: the state is as new as that."""
+    file: PartFile | None = None
+    head: SnapshotHead | None = None
+    entry: FileEntry | None = None
+    tail: Tail | None = None
+    """The entries after the state. They are read only if the cluster uses transactions."""
+    tail_file: PartFile | None = None
+    tail_chain: bytes = b""
+    """The chain hash of the last entry that was read."""
+    is_counted: bool = False
+    """Whether `Progress.done` includes the partition."""
+    is_gone: bool = False
+    """The topic was deleted during the backup, or the disk that is backed up has nothing of the partition."""
+    problem: str = ""
+    """Why the partition could not be read; empty: it could, or was not tried yet."""
+
+    @property
+    def is_readable(self) -> bool:
+        return not (self.is_gone or self.problem)
+
+    @property
+    def nodes(self) -> list[NodeId]:
+        return [replica.node for replica in self.partition.replicas]
+
+    @property
+    def name(self) -> str:
+        return f"partition {self.partition.partition} of {self.topic.name}"
+
+
+@dataclass(slots=True)
+class Taking:
+    """A backup in progress, written to an empty directory. `on_progress` is called with each update of the progress."""
+
+    source: Source
+    directory: Path
+    now_ms: Callable[[], int]
+    on_progress: Callable[[Progress], None] = lambda _: None
+    progress: Progress = field(default_factory=Progress)
+    _metadata: MetadataLog = field(default_factory=MetadataLog)
+    _cut_ms: int = 0
+    _cut: ConsistentCut = field(default_factory=ConsistentCut)
+
+    async def run(self, cluster_name: str, cluster_id: str) -> Manifest:
+        """Make the backup. The manifest names the partitions that could not be read.
+
+        Raises NoBackup if the directory is not empty, RaftmqError, OSError. After an error the directory holds no valid
+        backup, and readers refuse it."""
+        files.begin(self.directory)
+        began_ms = self.now_ms()
+        metadata = PartFile(self.directory, CONTROLLER_GROUP)
+        metadata = await self._read_metadata(metadata)
+        stages = in_stages(self._metadata.image)
+        wanted = [partition for stage in stages for partition in stage]
+        while stages:
+            self.progress.partitions = len(wanted)
+            had_coordinators = self._uses_transactions
+            has_moved = await self._take(stages, wanted)
+            metadata = await self._read_metadata(metadata)
+            # Transactions in the cut may have written to topics that were created since the metadata was last read.
+            with_new_topics = has_moved or self._uses_transactions != had_coordinators
+            stages = _with_added(self._metadata.image, wanted, with_new_topics=with_new_topics)
+            known = set(wanted)
+            wanted += [partition for stage in stages for partition in stage if partition not in known]
+        missing = self._settle(wanted)
+        manifest = Manifest(
+            backup_id=secrets.token_hex(16),
+            raftmq_version=__version__,
+            cluster_name=cluster_name,
+            cluster_id=cluster_id,
+            began_ms=began_ms,
+            cut_ms=self._cut_ms or began_ms,
+            ended_ms=self.now_ms(),
+            files=(metadata.finish("", 0, self._metadata.next_index - 1), *_entries(wanted)),
+            missing=missing,
+            has_bases=any(one.entry is not None and one.head is not None and one.head.base for one in wanted),
+            has_consistent_cut=self._cut.has_transactions and _has_all_coordinators(wanted),
+            tails=self._finish_tails(wanted),
+            has_metadata_snapshot=self._metadata.snapshot is not None,
+        )
+        files.end(self.directory, manifest)
+        return manifest
+
+    async def _take(self, stages: Sequence[Sequence[_Wanted]], wanted: Sequence[_Wanted]) -> bool:
+        """Read the partitions in `stages`, and find a cut through all of `wanted`. Returns whether it has moved."""
+        for stage in stages:
+            await self._take_states(stage)
+        has_moved = await self._find_cut(wanted)
+        # The logs of transaction coordinators are soon truncated, and a later state would make all tails longer.
+        await _each([one for one in wanted if one.topic.kind is TopicKind.TRANSACTIONS], self._take_log)
+        is_retaken = False
+        for stage in stages:
+            if is_retaken:
+                await self._take_states([one for one in stage if one.topic.kind is not TopicKind.TRANSACTIONS])
+            is_retaken = any(await _each(stage, self._take_log)) or is_retaken
+        return await self._find_cut(wanted) or has_moved
+
+    # -- metadata ----------------------------------------------------------------------------------------------------
+
+    async def _read_metadata(self, file: PartFile) -> PartFile:
+        """Append the entries of the metadata log that have not been read yet to `file`. If some of them were truncated,
+        start the file again with a snapshot. Returns the file that holds the metadata."""
+        last = LogIndex(await self.source.log_end(CONTROLLER_GROUP))
+        while (first := self._metadata.next_index) <= last:
+            try:
+                part, _ = await self._read(CONTROLLER_GROUP, first, last)
+            except PreconditionFailed:
+                return await self._read_metadata_snapshot(last)
+            self._add_metadata(file, part)
+        return file
+
+    async def _read_metadata_snapshot(self, at_least: LogIndex) -> PartFile:
+        file, self._metadata = PartFile(self.directory, CONTROLLER_GROUP), MetadataLog()
+        async for data in self.source.read_state(CONTROLLER_GROUP, at_least, 0):
+            self._add_metadata(file, _decoded(data))
+            self._read_bytes(len(data))
+        if self._metadata.next_index <= at_least:
+            raise Unavailable("a node sent an incomplete snapshot of the metadata")
+        return file
+
+    def _add_metadata(self, file: PartFile, part: SnapshotPart) -> None:
+        try:
+            self._metadata.take(part)
+        except CorruptEntry as error:
+            raise DataLoss(f"the metadata: {error}") from error
+        file.append([part])
+
+    def _settle(self, wanted: Iterable[_Wanted]) -> tuple[MissingPartition, ...]:
+        """Compare the partitions with the newest metadata, which a restored cluster starts from: discard partitions
+        that were deleted during the backup. Returns those that exist and could not be read."""
+        image, missing = self._metadata.image, list[MissingPartition]()
+        for one in wanted:
+            group = one.partition.group
+            if group in image.groups and one.entry is None:
+                problem = one.problem or NOT_THERE
+                missing.append(MissingPartition(group, one.topic.name, one.partition.partition, problem))
+            if group not in image.groups or one.entry is None:
+                one.entry = None
+                files.discard(self.directory, group)
+        return tuple(sorted(missing, key=lambda partition: partition.group))
+
+    # -- partitions --------------------------------------------------------------------------------------------------
+
+    async def _take_states(self, stage: Sequence[_Wanted]) -> None:
+        """Read the states of these partitions. Those that cannot be read are tried again for a while, all together;
+        then they have a `problem`."""
+        now = asyncio.get_running_loop().time
+        left, until = [one for one in stage if not one.problem], now() + PATIENCE_S
+        while True:
+            for one in left:
+                self.progress.done -= one.is_counted
+                one.entry, one.is_counted = None, False
+            await _each(left, self._find_end, ENDS_AT_ONCE)
+            await _each([one for one in left if not one.problem], self._take_state)
+            left = [one for one in left if one.problem]
+            self.progress.waiting_for = left[0].name if left else ""
+            self.on_progress(self.progress)
+            if not left or now() >= until:
+                return
+            await asyncio.sleep(STATE_PAUSE_S)
+
+    async def _find_end(self, one: _Wanted) -> None:
+        one.problem = ""
+        try:
+            async with asyncio.timeout(END_WITHIN_S):
+                one.end = LogIndex(await self.source.log_end(one.partition.group))
+            await self.source.learn(one.nodes)
+        except NotFound:
+            one.is_gone = True
+        except TimeoutError:
+            one.problem = f"it has no leader; it is on node {', '.join(map(str, sorted(one.nodes)))}"
+        except RaftmqError as error:
+            one.problem = error.message
+
+    async def _take_state(self, one: _Wanted) -> None:
+        """Read the partition's state from any replica that has every record acknowledged so far. The preferred leader
+        is asked last."""
+        if one.is_gone:
+            return
+        for node in [*one.nodes[1:], one.nodes[0]]:
+            try:
+                await self._state_from(one, node)
+            except RaftmqError as error:
+                one.problem = error.message
+            else:
+                one.problem = ""
+                return
+
+    async def _state_from(self, one: _Wanted, node: NodeId) -> None:
+        group, least = one.partition.group, one.end
+        file = PartFile(self.directory, group)
+        one.tail = one.tail_file = None
+        head: SnapshotHead | None = None
+        end: SnapshotEnd | None = None
+        rows: list[StateRow] = []
+        log: IncomingSnapshot | None = None
+        async for data in self.source.read_state(group, least, node):
+            match part := _decoded(data):
+                case SnapshotHead():
+                    head = part
+                    log = IncomingSnapshot(Generation(1), head, TopicKind.RECORDS) if head.base else None
+                case SnapshotBase() | SnapshotEntries() if log is not None:
+                    _checked(log, part)
+                case SnapshotState():
+                    rows.extend(part.rows)
+                case SnapshotEnd():
+                    end = part
+            file.append([part])
+            self._read_bytes(len(data))
+        if head is None or end is None or head.meta.index < least or digest(rows) != end.digest:
+            raise Unavailable(f"node {node} gave no whole state")
+        self.progress.states += one.head is None
+        one.file, one.head = file, head
+        if log is not None:  # of a compacted partition everything comes at once
+            self._finish(one, log)
+        self._cut_ms = max(self._cut_ms, self.now_ms())
+        self.on_progress(self.progress)
+
+    async def _take_log(self, one: _Wanted) -> bool:
+        """Copy the log up to the index of the state. Returns whether the state had to be read again."""
+        for taken in range(RETAKEN_MAX):
+            if one.is_gone or one.problem:
+                return taken > 0
+            try:
+                is_whole = one.entry is not None or await self._copy(one)
+            except NotFound:
+                one.is_gone = True
+                return taken > 0
+            except RaftmqError as error:
+                one.problem = error.message
+                return taken > 0
+            if is_whole:
+                self.progress.done += not one.is_counted
+                one.is_counted = True
+                self.on_progress(self.progress)
+                return taken > 0
+            await self._take_states([one])
+        one.problem = "it loses its oldest records faster than they can be copied: keep them longer"
+        return True
+
+    async def _copy(self, one: _Wanted) -> bool:
+        """Copy the log. Returns False if its oldest entries were removed since the state was read."""
+        head, file = one.head, one.file
+        assert head is not None
+        assert file is not None
+        log, last = IncomingSnapshot(Generation(1), head, TopicKind.RECORDS), head.meta.index
+        while log.next_index <= last:
+            part, start = await self._read(one.partition.group, log.next_index, last)
+            if start > log.next_index:
+                return False
+            _checked(log, part)
+            file.append([part])
+        self._finish(one, log)
+        return True
+
+    def _finish(self, one: _Wanted, log: IncomingSnapshot) -> None:
+        """All of the partition is in its file. Raises DataLoss where its log does not end with its state."""
+        head, file = one.head, one.file
+        assert head is not None
+        assert file is not None
+        last = head.meta.index
+        if log.next_index != last + 1 or (log.end.term, log.end.chain) != (head.meta.term, head.chain):
+            raise DataLoss("the log is another one than the state belongs to")
+        one.entry = file.finish(one.topic.name, one.partition.partition, last)
+
+    # -- the consistent cut ------------------------------------------------------------------------------------------
+
+    @property
+    def _uses_transactions(self) -> bool:
+        """Whether there is a cut to find. The logs on a disk have no tails."""
+        return TRANSACTIONS_TOPIC in self._metadata.image.topics and not isinstance(self.source, DiskSource)
+
+    async def _find_cut(self, wanted: Sequence[_Wanted]) -> bool:
+        """Read tails until the cut is final. Returns whether any had to be read. Raises Unavailable."""
+        if not self._uses_transactions:
+            return False
+        self._track(wanted)
+        if not self._cut.needs_round():
+            return False
+        for _ in range(ROUNDS_MAX):
+            for stage in sorted({one.stage for one in wanted}):
+                await self._take_tails([one for one in wanted if one.stage == stage and one.is_readable])
+            self._track(wanted)
+            self._cut_ms = max(self._cut_ms, self.now_ms())
+            if self._cut.advance(has_all_coordinators=_has_all_coordinators(wanted)):
+                return True
+        raise Unavailable("no consistent cut was found: logs with transactions are truncated faster than they are read")
+
+    def _track(self, wanted: Iterable[_Wanted]) -> None:
+        """Give the cut a tail for each partition that has a state."""
+        tails = [self._tail(one) for one in wanted if one.is_readable]
+        self._cut.tails = {tail.key: tail for tail in tails}
+
+    def _tail(self, one: _Wanted) -> Tail:
+        if one.tail is None:
+            assert one.head is not None
+            assert one.file is not None
+            machine = read_state(one.file.parts(), one.topic.kind, one.name)
+            one.tail = Tail(TopicPartition(one.topic.topic_id, one.partition.partition), one.stage, machine)
+            one.tail_chain = one.head.chain
+        one.tail.stage = one.stage
+        return one.tail
+
+    async def _take_tails(self, stage: Sequence[_Wanted]) -> None:
+        """Read these logs to their present ends. If that fails, as it does if a log was truncated beyond what has been
+        read, start over with a new state."""
+        await _each(stage, self._find_end, ENDS_AT_ONCE)
+        copied = await _each(stage, self._copy_tail)
+        failed = [one for one, is_copied in zip(stage, copied, strict=True) if not is_copied]
+        for one in failed:
+            one.problem = ""
+        await self._take_states(failed)
+        await _each(failed, self._take_log)
+        for one in failed:
+            if one.is_readable:
+                self._tail(one).assume_dependencies()
+
+    async def _copy_tail(self, one: _Wanted) -> bool:
+        """Copy and replay the entries up to `one.end`. Returns False if they cannot be read."""
+        if not one.is_readable:
+            return one.is_gone
+        group, tail = one.partition.group, self._tail(one)
+        while (first := LogIndex(tail.machine.applied_index + 1)) <= one.end:
+            try:
+                part, start = await self._read(group, first, one.end)
+            except RaftmqError:
+                return False
+            if start > first:
+                return False
+            for entry in part.entries:
+                if not chain_follows(one.tail_chain, entry):
+                    return False
+                try:
+                    tail.apply(entry)
+                except PoisonEntry as error:
+                    raise NoBackup(f"this raftmq cannot read {one.name}, and may be too old: {error}") from error
+                one.tail_chain = entry.chain
+            one.tail_file = one.tail_file or PartFile(self.directory, group, is_tail=True)
+            one.tail_file.append([part])
+        return True
+
+    def _finish_tails(self, wanted: Iterable[_Wanted]) -> tuple[FileEntry, ...]:
+        """Keep the tail files that reach into the cut, and remove the others."""
+        kept = []
+        for one in sorted(wanted, key=lambda one: one.partition.group):
+            if one.entry and one.tail and one.tail_file and one.tail.cut > one.tail.start:
+                kept.append(one.tail_file.finish(one.topic.name, one.partition.partition, one.tail.cut))
+            else:
+                files.discard(self.directory, one.partition.group, is_tail=True)
+        return tuple(kept)
+
+    # -- reading -----------------------------------------------------------------------------------------------------
+
+    async def _read(self, group: GroupId, first: LogIndex, last: LogIndex) -> tuple[SnapshotEntries, int]:
+        data, start = await self.source.read_log(group, first, last)
+        self._read_bytes(len(data))
+        if start > first:
+            return SnapshotEntries(()), start
+        part = _decoded(data)
+        if not isinstance(part, SnapshotEntries) or not part.entries:
+            raise DataLoss(f"a node gave no entries of group {group} from {first} on")
+        return part, start
+
+    def _read_bytes(self, count: int) -> None:
+        self.progress.bytes += count
+        self.on_progress(self.progress)
+
+
+def in_stages(image: MetadataImage) -> list[list[_Wanted]]:
+    """Sort all partitions into stages, in the order in which the backup reads their states: the consumer groups'
+    offsets before the records that the offsets refer to, and a topic before those that get the dead letters of its
+    queue groups. Coordinators of transactions come last, so that they know every producer that the others show."""
+    hops = _hops_of_dead_letters(image)
+    stage = {
+        name: 0 if topic.kind is TopicKind.CONSUMER_GROUPS else 1 + hops[name] for name, topic in image.topics.items()
+    }
+    last = max(stage.values(), default=0) + 1
+    stage |= {name: last for name, topic in image.topics.items() if topic.kind is TopicKind.TRANSACTIONS}
+    return [
+        [_Wanted(image.topics[name], partition, number) for name in sorted(stage) if stage[name] == number
+         for partition in image.topics[name].partitions]
+        for number in range(max(stage.values(), default=-1) + 1)
+    ]  # fmt: skip
+
+
+def _hops_of_dead_letters(image: MetadataImage) -> Counter[str]:
+    """For each topic, through how many others dead letters may have come to it, by any binding of an exchange. Where
+    exchanges lead them round in a circle there is no such order: the step that closes it is left out."""
+    names = {topic.topic_id: topic.name for topic in image.topics.values()}
+    following: dict[str, list[str]] = {}  # exchanges have a "/" before their names
+    for _, group in sorted(image.queue_groups.items()):
+        if group.settings.has_dead_letters:
+            target = group.settings.dead_letter_topic or f"/{group.settings.dead_letter_exchange}"
+            following.setdefault(names[group.topic_id], []).append(target)
+    sources = sorted(following)
+    for name, exchange in image.exchanges.items():
+        bound = [binding.topic or f"/{binding.exchange}" for binding in exchange.bindings]
+        following[f"/{name}"] = [*bound, f"/{exchange.alternate}"]
+    # Depth first: each is finished after all that it leads to, but for those that it was reached by.
+    finished: dict[str, int] = {}
+    seen, path = set[str](), [("", iter(sources))]
+    while path:
+        if (place := next(path[-1][1], None)) is None:
+            finished[path.pop()[0]] = len(finished)
+        elif place not in seen:
+            seen.add(place)
+            path.append((place, iter(following.get(place, ()))))
+    hops = Counter[str]()
+    for place in reversed(finished):
+        for target in following.get(place, ()):
+            if finished[target] < finished[place]:
+                hops[target] = max(hops[target], hops[place] + (not place.startswith("/")))
+    return hops
+
+
+def _with_added(image: MetadataImage, taken: Sequence[_Wanted], *, with_new_topics: bool) -> list[list[_Wanted]]:
+    """Return what must be read next: the partitions that were added during the backup, and everything in later stages,
+    except for transaction coordinators, which the cut keeps up to date. Topics that were created during the backup stay
+    out, unless `with_new_topics` is set. The result is empty if there are no new partitions."""
+    known = {one.partition.group: one for one in taken}
+    topics = {one.topic.topic_id for one in taken}
+    stages: list[list[_Wanted]] = []
+    for stage in in_stages(image):
+        is_later = any(stages)
+        stages.append([])
+        for one in stage:
+            if (old := known.get(one.partition.group)) is not None:
+                old.stage = one.stage
+                if is_later and old.topic.kind is not TopicKind.TRANSACTIONS:
+                    stages[-1].append(old)
+            elif with_new_topics or one.topic.topic_id in topics:
+                stages[-1].append(one)
+    return [stage for stage in stages if stage]
+
+
+def _has_all_coordinators(wanted: Iterable[_Wanted]) -> bool:
+    return all(one.is_readable for one in wanted if one.topic.kind is TopicKind.TRANSACTIONS)
+
+
+def _entries(wanted: Iterable[_Wanted]) -> list[FileEntry]:
+    return sorted(
+        (partition.entry for partition in wanted if partition.entry is not None), key=lambda entry: entry.group
+    )
+
+
+def _decoded(data: bytes) -> SnapshotPart:
+    """Raises DataLoss for malformed data: the transport detects damage on the way, so the node sent the data so."""
+    try:
+        return decode_part(peer_pb2.SnapshotPart.FromString(data))
+    except (MalformedFrame, ValueError) as error:
+        raise DataLoss(f"a node sent what cannot be read: {error}") from error
+
+
+def _checked(log: IncomingSnapshot, part: SnapshotPart) -> None:
+    """`part` continues what has come of a partition so far. Raises DataLoss where it does not."""
+    try:
+        log.take(part)
+    except CorruptEntry as error:
+        raise DataLoss(str(error)) from error
+
+
+async def _each(
+    stage: Sequence[_Wanted], work: Callable[[_Wanted], Awaitable[object]], at_once: int = AT_ONCE
+) -> list[object]:
+    """Call `work` for each partition of `stage`, `at_once` in parallel. The first error cancels the others."""
+    room = asyncio.Semaphore(at_once)
+
+    async def worked(partition: _Wanted) -> object:
+        async with room:
+            return await work(partition)
+
+    tasks = [asyncio.create_task(worked(partition)) for partition in stage]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)

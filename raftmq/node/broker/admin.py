@@ -1,0 +1,246 @@
+"""The service Admin: topics, and quotas of clients, on which the controller's leader decides. What is deleted of a
+partition's records is for its own leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from typing import Any
+
+from raftmq.common.ids import CONTROLLER_GROUP, Offset
+from raftmq.core.metadata.features import AMQP, SQS
+from raftmq.core.metadata.quota import ClientQuotaSet, delete_quota, set_quota
+from raftmq.core.metadata.topics import AlterTopic, CreateTopic
+from raftmq.errors import InvalidArgument
+from raftmq.node.broker.dispatch.deadlines import MARGIN_MS, CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fields import OFFSET_MAX, duration_ms, expect_at_most, expect_set
+from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.queues.groups import settings_of
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.net.interceptor import told
+from raftmq.settings import TOPIC_SETTINGS, QueueSettings, TopicSettings
+from raftmq.v1 import admin_pb2
+
+CREATE_TOPIC = "/raftmq.v1.Admin/CreateTopic"
+TIMEOUT_MAX_MS = 60_000
+TOPICS_AT_ONCE = 1_000
+SIDE_BY_SIDE = 64
+"""Of one call: more would only wait for their elections, and use up their time."""
+
+
+class AdminService:
+    def __init__(self, view: MetadataView, calls: CallDispatcher) -> None:
+        self._view = view
+        self._calls = calls
+
+    def entries(self) -> dict[str, MethodHandler]:
+        create = by_controller(self.create_topic, _timeout_ms, name="topic")
+        alter = by_controller(self.alter_topic, _alter_limit_ms, name="topic")
+        create = self._view.understood(create, AMQP, lambda new: new.queue_groups or _is_recent(new))
+        alter = self._view.understood(alter, AMQP, _is_recent)
+        return {
+            "Admin.CreateTopic": self._view.understood(create, SQS, lambda request: request.sqs_settings),
+            "Admin.CreateTopics": MethodHandler(self.create_topics, reads=False),
+            "Admin.AlterTopic": self._view.understood(alter, SQS, lambda request: request.sqs_settings),
+            "Admin.DeleteTopic": by_controller(self.delete_topic, name="topic"),
+            "Admin.ListTopics": MethodHandler(self.list_topics, reads=True),
+            "Admin.DescribeTopic": MethodHandler(self.describe_topic, reads=True, target=self._touch_target),
+            "Admin.DeleteRecords": MethodHandler(self.delete_records, reads=False, target=self._deletion_target),
+            "Admin.SetQuota": MethodHandler(self.set_quota, reads=False, target=_quota_target),
+            "Admin.DeleteQuota": by_controller(self.delete_quota),
+            "Admin.ListQuotas": MethodHandler(self.list_quotas, reads=True),
+        }
+
+    # -- topics ------------------------------------------------------------------------------------------------------
+
+    async def create_topic(
+        self, request: admin_pb2.CreateTopicRequest, context: CallContext
+    ) -> admin_pb2.CreateTopicResponse:
+        settings: dict[str, Any] = TOPIC_SETTINGS.given(request)
+        groups = _queue_groups(request)
+        topic = await self._view.cluster.create_topic(
+            CreateTopic(
+                request.name, request.partitions, request.replication_factor, TopicSettings(**settings), groups,
+                request.leader_node_id,
+            ),
+            context.within(_timeout_ms(request)),
+            validate_only=request.validate_only,
+        )  # fmt: skip
+        return admin_pb2.CreateTopicResponse(
+            header=self._view.controller_header(),
+            topic=self._view.topic_info(topic),
+            metadata_version=self._view.cluster.image.version,
+        )
+
+    async def create_topics(
+        self, request: admin_pb2.CreateTopicsRequest, context: CallContext
+    ) -> admin_pb2.CreateTopicsResponse:
+        """Each topic is a CreateTopic of the same caller, with its own rights, line in the audit log and result. They
+        run side by side, so that the controller's leader decides on many in one entry."""
+        if not 1 <= len(request.topics) <= TOPICS_AT_ONCE:
+            raise InvalidArgument(f"1 to {TOPICS_AT_ONCE} topics, not {len(request.topics)}", field="topics")
+        inner = context.narrowed(max(1, context.remaining_ms - MARGIN_MS))
+        results: dict[int, admin_pb2.CreateTopicResult] = {}
+
+        async def create_each(positions: Iterator[int]) -> None:
+            for position in positions:
+                results[position] = await self._result(request.topics[position], inner)
+
+        for turn in _in_turns(request.topics):
+            shared = iter(turn)
+            await asyncio.gather(*(create_each(shared) for _ in turn[:SIDE_BY_SIDE]))
+        return admin_pb2.CreateTopicsResponse(
+            header=self._view.controller_header(),
+            results=[result for _, result in sorted(results.items())],
+        )
+
+    async def _result(self, request: admin_pb2.CreateTopicRequest, context: CallContext) -> admin_pb2.CreateTopicResult:
+        """What became of one topic among several. Raises nothing."""
+        call = self._calls.call(CREATE_TOPIC, request, context)
+        if self._calls.authorizer is not None:
+            call = self._calls.authorizer.noted(CREATE_TOPIC, request, context.caller, call)
+        try:
+            return admin_pb2.CreateTopicResult(topic=(await call).topic)
+        except Exception as error:  # noqa: BLE001  of one topic; the others have results of their own
+            return admin_pb2.CreateTopicResult(error=told(CREATE_TOPIC, error))
+
+    async def alter_topic(
+        self, request: admin_pb2.AlterTopicRequest, context: CallContext
+    ) -> admin_pb2.AlterTopicResponse:
+        alteration = AlterTopic(
+            request.name,
+            TOPIC_SETTINGS.given(request),
+            request.partitions if request.HasField("partitions") else None,
+            request.replication_factor if request.HasField("replication_factor") else None,
+            request.expected_version,
+        )
+        topic = await self._view.cluster.alter_topic(
+            alteration, context.within(_alter_limit_ms(request)), validate_only=request.validate_only
+        )
+        return admin_pb2.AlterTopicResponse(header=self._view.controller_header(), topic=self._view.topic_info(topic))
+
+    async def delete_topic(
+        self, request: admin_pb2.DeleteTopicRequest, context: CallContext
+    ) -> admin_pb2.DeleteTopicResponse:
+        await self._view.cluster.delete_topic(request.name, context.within(DECISION_LIMIT_MS))
+        version = self._view.cluster.image.version
+        return admin_pb2.DeleteTopicResponse(header=self._view.controller_header(), metadata_version=version)
+
+    async def list_topics(
+        self, request: admin_pb2.ListTopicsRequest, context: CallContext
+    ) -> admin_pb2.ListTopicsResponse:
+        """As this node knows them: never less than was committed when it started, never less than it told before."""
+        await self._view.until_replayed(context)
+        topics = self._view.topics(request.include_internal)
+        return admin_pb2.ListTopicsResponse(header=self._view.controller_header(), topics=topics)
+
+    def _touch_target(self, request: admin_pb2.DescribeTopicRequest) -> Target | None:
+        """Any node answers, but a topic that may be deleted for being unused is touched where that is decided."""
+        topic = self._view.cluster.image.topics.get(request.name) if request.touch else None
+        if topic is None or not topic.settings.unused_ms or self._view.cluster.controller() is None:
+            return None
+        return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+
+    async def _touch(self, name: str, context: CallContext) -> None:
+        """The controller's leader touches in turn with its decisions: a deletion comes before, and is then seen, or
+        knows of it. A quorum confirms the leader afterwards, because the next one begins all times anew."""
+        readers = self._calls.readers
+        readers.used(name)
+        if name in readers.last_ms and self._view.host.leads(CONTROLLER_GROUP):
+            await self._view.decide(lambda _: (), context)
+            await self._view.host.barrier(CONTROLLER_GROUP, context.within(DECISION_LIMIT_MS))
+
+    async def describe_topic(
+        self, request: admin_pb2.DescribeTopicRequest, context: CallContext
+    ) -> admin_pb2.DescribeTopicResponse:
+        if request.touch:
+            await self._touch(request.name, context)
+        topic = self._view.topic_info(self._view.topic(request.name, "name"))
+        return admin_pb2.DescribeTopicResponse(header=self._view.controller_header(), topic=topic)
+
+    def _deletion_target(self, request: admin_pb2.DeleteRecordsRequest) -> Target:
+        topic = self._view.topic(request.topic)
+        expect_set(request, "partition", "before_offset")
+        expect_at_most(OFFSET_MAX, request.before_offset, "before_offset")
+        return Target(self._view.partition(topic, request.partition).group, _timeout_ms(request))
+
+    async def delete_records(
+        self, request: admin_pb2.DeleteRecordsRequest, context: CallContext
+    ) -> admin_pb2.DeleteRecordsResponse:
+        """Of a partition that is led here."""
+        group = self._view.partition(self._view.topic(request.topic), request.partition).group
+        timeout_ms = context.within(_timeout_ms(request))
+        bounds = await self._view.host.delete_records(group, Offset(request.before_offset), timeout_ms)
+        header = self._view.header(group, bounds.term)
+        return admin_pb2.DeleteRecordsResponse(header=header, log_start_offset=bounds.log_start_offset)
+
+    # -- quotas ------------------------------------------------------------------------------------------------------
+
+    async def set_quota(self, request: admin_pb2.SetQuotaRequest, context: CallContext) -> admin_pb2.SetQuotaResponse:
+        asked = request.quota
+        quota = ClientQuotaSet(
+            asked.client_id, asked.produce_bytes_per_s, asked.fetch_bytes_per_s, asked.requests_per_s
+        )
+        await self._view.decide(lambda image: set_quota(image, quota), context)
+        return admin_pb2.SetQuotaResponse(header=self._view.controller_header())
+
+    async def delete_quota(
+        self, request: admin_pb2.DeleteQuotaRequest, context: CallContext
+    ) -> admin_pb2.DeleteQuotaResponse:
+        await self._view.decide(lambda image: delete_quota(image, request.client_id), context)
+        return admin_pb2.DeleteQuotaResponse(header=self._view.controller_header())
+
+    async def list_quotas(
+        self, _request: admin_pb2.ListQuotasRequest, context: CallContext
+    ) -> admin_pb2.ListQuotasResponse:
+        await self._view.until_replayed(context)
+        quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.cluster.image.quotas.items())]
+        return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
+
+
+def _is_recent(request: admin_pb2.CreateTopicRequest | admin_pb2.AlterTopicRequest) -> bool:
+    """Whether it has settings that came with cluster version 11."""
+    return bool(request.amqp_settings or request.unused.ByteSize())
+
+
+def _queue_groups(request: admin_pb2.CreateTopicRequest) -> tuple[tuple[str, QueueSettings], ...]:
+    """Raises InvalidArgument."""
+    groups = []
+    for position, group in enumerate(request.queue_groups):
+        try:
+            groups.append((group.name, settings_of(group.settings)))
+        except InvalidArgument as error:
+            error.field = f"queue_groups[{position}].{error.field}"
+            raise
+    return tuple(groups)
+
+
+def _in_turns(topics: Sequence[admin_pb2.CreateTopicRequest]) -> Iterator[list[int]]:
+    """The positions of `topics`, those together that can be created side by side: a topic comes after those that take
+    its dead letters. Topics that would wait for each other come last, and are refused."""
+    needs = {
+        position: {group.settings.dead_letter_topic for group in topic.queue_groups} - {""}
+        for position, topic in enumerate(topics)
+    }
+    while needs:
+        awaited = {topics[position].name for position in needs}
+        turn = [position for position, names in needs.items() if names.isdisjoint(awaited)] or list(needs)
+        for position in turn:
+            del needs[position]
+        yield turn
+
+
+def _quota_target(request: admin_pb2.SetQuotaRequest) -> Target:
+    expect_set(request, "quota")
+    return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+
+
+def _alter_limit_ms(request: admin_pb2.AlterTopicRequest) -> int:
+    """New partitions are waited for until they have leaders, for as long as the client waits."""
+    return TIMEOUT_MAX_MS if request.HasField("partitions") else DECISION_LIMIT_MS
+
+
+def _timeout_ms(request: admin_pb2.CreateTopicRequest | admin_pb2.DeleteRecordsRequest) -> int:
+    return duration_ms(request, "timeout", DECISION_LIMIT_MS, low=1, high=TIMEOUT_MAX_MS)

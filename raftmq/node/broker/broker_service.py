@@ -1,0 +1,379 @@
+"""The service Broker but for Produce and Fetch: metadata, offsets, and the producers that partitions remember."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import deepcopy
+from functools import partial
+from heapq import nsmallest
+from typing import Any, Self
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import BootCount, Offset, ProducerId
+from raftmq.core.metadata.image import PartitionRecord
+from raftmq.core.metadata.nodes import PRODUCER_ID_BLOCK
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.producers import ProducerState
+from raftmq.core.records.batch import PRODUCER_EPOCH_MAX, PRODUCER_ID_MAX
+from raftmq.core.records.state import TopicKind
+from raftmq.errors import InvalidArgument, NotLeader, PreconditionFailed
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, fan_out, is_error, never
+from raftmq.node.broker.dispatch.fields import timestamp_ms
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, StreamHandler, SubRequest, Target
+from raftmq.node.broker.fetch import FetchMethod, subscribe
+from raftmq.node.broker.produce import ProduceMethod, produce_stream
+from raftmq.node.broker.produce_once import ProduceOnce
+from raftmq.node.broker.view import NOBODY, MetadataView
+from raftmq.node.interfaces import Clock
+from raftmq.node.replica.reading import Sight
+from raftmq.v1 import broker_pb2
+from raftmq.version import __version__
+
+LIMIT_MS = 10_000
+
+
+def ask_leaders(
+    view: MetadataView,
+    wanted: Sequence[PartitionRecord],
+    request_for: Callable[[Sequence[int]], Any],
+    merge: MergeAnswers,
+    until: Callable[[Any], bool],
+) -> FanOut:
+    """`request_for`: makes the request about partitions of these numbers.
+
+    Where partitions of one leader get several before they are answered, each leader is asked for its own.
+    """
+
+    def plan(partitions: Sequence[PartitionRecord]) -> FanOut:
+        groups = view.by_leader(partitions)
+        parts = [
+            SubRequest(request_for([partition.partition for partition in led]), target=target_of(led)) for led in groups
+        ]
+        return FanOut(parts, merge, LIMIT_MS, until)
+
+    def target_of(led: Sequence[PartitionRecord]) -> Target:
+        return Target(led[0].group, LIMIT_MS, reroute=partial(reroute, led))
+
+    def reroute(led: Sequence[PartitionRecord]) -> Target | FanOut:
+        return target_of(led) if len(view.by_leader(led)) == 1 else plan(led)
+
+    return plan(wanted)
+
+
+LIST_OFFSETS = "/raftmq.v1.Broker/ListOffsets"
+
+
+class Offsets:
+    def __init__(self, view: MetadataView) -> None:
+        self._view = view
+
+    def target(self, request: broker_pb2.ListOffsetsRequest) -> FanOut:
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
+        wanted = self._view.partitions(topic, request.partitions)
+        if request.positions and len(request.positions) != len(request.partitions):
+            raise InvalidArgument("there is to be one for each of the partitions", field="positions")
+        timestamp_ms(request, "appended_at")
+        positions = dict(zip(request.partitions, request.positions, strict=False))
+
+        def of(numbers: Sequence[int]) -> broker_pb2.ListOffsetsRequest:
+            part = deepcopy(request)
+            part.partitions[:] = numbers
+            part.positions[:] = [positions[number] for number in numbers] if positions else []
+            return part
+
+        merge = answered if request.as_far_as_known else complete
+        until = never if request.as_far_as_known else is_error
+        return ask_leaders(self._view, wanted, of, lambda answers: self._joined(merge(answers)), until)
+
+    async def list_offsets(
+        self, request: broker_pb2.ListOffsetsRequest, context: CallContext
+    ) -> broker_pb2.ListOffsetsResponse:
+        """Of partitions that are led here."""
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
+        at_ms = timestamp_ms(request, "appended_at")
+        positions = dict(zip(request.partitions, request.positions, strict=False))
+
+        async def bounds(number: int) -> broker_pb2.PartitionOffsets:
+            return await self._bounds(topic.partitions[number], at_ms, positions.get(number), context)
+
+        def merge(answers: Answers[int, broker_pb2.PartitionOffsets]) -> list[broker_pb2.PartitionOffsets]:
+            return (answered(answers) if request.as_far_as_known else []) or complete(answers)
+
+        found = await fan_out(request.partitions, bounds, merge, never if request.as_far_as_known else is_error)
+        return broker_pb2.ListOffsetsResponse(header=self._view.header(), partitions=found)
+
+    async def _bounds(
+        self, partition: PartitionRecord, at_ms: int | None, position: int | None, context: CallContext
+    ) -> broker_pb2.PartitionOffsets:
+        bounds = await self._view.host.bounds(partition.group, context.within(LIMIT_MS))
+        offset_at = None if at_ms is None else await self._view.host.offset_at(partition.group, at_ms)
+        offsets = broker_pb2.PartitionOffsets(
+            partition=partition.partition,
+            log_start_offset=bounds.log_start_offset,
+            high_watermark=bounds.high_watermark,
+            leader_epoch=bounds.term,
+            offset_appended_at=offset_at,
+            group_start_offset=bounds.group_start_offset,
+            last_stable_offset=bounds.last_stable_offset,
+        )
+        if position is not None and (first := max(position, bounds.log_start_offset)) < bounds.high_watermark:
+            fetched = await self._view.host.fetch(partition.group, Offset(first), 1, 1, 0, Sight.ALL, is_traffic=False)
+            for row in fetched.batches[:1]:
+                offsets.position_appended_at.FromMilliseconds(row.wall_ms)
+        return offsets
+
+    def _joined(self, responses: Sequence[broker_pb2.ListOffsetsResponse]) -> broker_pb2.ListOffsetsResponse:
+        partitions = [offsets for response in responses for offsets in response.partitions]
+        partitions.sort(key=lambda offsets: offsets.partition)
+        return broker_pb2.ListOffsetsResponse(header=self._view.header(), partitions=partitions)
+
+
+INIT_MAX = PRODUCER_ID_BLOCK
+"""Producers in one call."""
+DEFAULT_PAGE = 1_000
+MAX_PAGE = 10_000
+
+
+class Producers:
+    def __init__(self, view: MetadataView) -> None:
+        self._view = view
+
+    async def init_producer(
+        self, request: broker_pb2.InitProducerRequest, context: CallContext
+    ) -> broker_pb2.InitProducerResponse:
+        """New ids, or the next epoch of a known one. Each partition learns of an epoch from its first batch, and
+        refuses the one before from then on."""
+        if request.count > INIT_MAX:
+            raise InvalidArgument(f"{request.count} producers, at most {INIT_MAX}", field="count")
+        if request.producer_id == 0:
+            if request.producer_epoch:
+                raise InvalidArgument("means nothing without a producer id", field="producer_epoch")
+            return await self._new(request.count or 1, context)
+        if request.count > 1:
+            raise InvalidArgument("an epoch is of one producer: ask for each by itself", field="count")
+        _check_producer_id(request.producer_id)
+        if request.producer_epoch >= PRODUCER_EPOCH_MAX:
+            raise PreconditionFailed("this producer id has no epochs left: ask for a new one", field="producer_epoch")
+        return broker_pb2.InitProducerResponse(
+            header=self._view.controller_header(),
+            producer_id=request.producer_id,
+            producer_epoch=request.producer_epoch + 1,
+            count=1,
+        )
+
+    async def _new(self, count: int, context: CallContext) -> broker_pb2.InitProducerResponse:
+        first = await self._view.cluster.producer_ids.allocate(count, context.within(LIMIT_MS))
+        return broker_pb2.InitProducerResponse(header=self._view.controller_header(), producer_id=first, count=count)
+
+    def describe_target(self, request: broker_pb2.DescribeProducersRequest) -> FanOut:
+        topic = self._view.topic(request.topic)
+        page = _Page.of(request)
+        if request.HasField("after"):
+            self._view.partition(topic, request.after.partition, "after.partition")
+        wanted = [
+            partition
+            for partition in self._view.partitions(topic, request.partitions)
+            if partition.partition >= page.partition
+        ]
+
+        def of(numbers: Sequence[int]) -> broker_pb2.DescribeProducersRequest:
+            part = deepcopy(request)
+            part.partitions[:] = numbers
+            return part
+
+        return ask_leaders(self._view, wanted, of, partial(self._merge, page), is_error)
+
+    async def describe_producers(
+        self, request: broker_pb2.DescribeProducersRequest, context: CallContext
+    ) -> broker_pb2.DescribeProducersResponse:
+        """Of partitions that are led here."""
+        topic, page = self._view.topic(request.topic), _Page.of(request)
+
+        async def remembered(number: int) -> broker_pb2.PartitionProducers:
+            return await self._remembered(topic.partitions[number], page, context)
+
+        found = await fan_out(request.partitions, remembered, complete, is_error)
+        return self._page_of(page, found, False)
+
+    def _merge(
+        self, page: _Page, answers: Answers[SubRequest, broker_pb2.DescribeProducersResponse]
+    ) -> broker_pb2.DescribeProducersResponse:
+        """One page of the leaders' pages. What lies behind a full one is not on this page, whoever leads it."""
+        pages = complete(answers)
+        found: dict[int, broker_pb2.PartitionProducers] = {}
+        for (part, _), answer in zip(answers, pages, strict=True):
+            found |= {number: broker_pb2.PartitionProducers(partition=number) for number in part.request.partitions}
+            found |= {partition.partition: partition for partition in answer.partitions}
+        is_cut = any(answer.HasField("next") for answer in pages)
+        return self._page_of(page, [found[number] for number in sorted(found)], is_cut)
+
+    def _page_of(
+        self, page: _Page, found: list[broker_pb2.PartitionProducers], is_cut: bool
+    ) -> broker_pb2.DescribeProducersResponse:
+        partitions, following = page.cut(found, is_cut)
+        return broker_pb2.DescribeProducersResponse(header=self._view.header(), partitions=partitions, next=following)
+
+    async def _remembered(
+        self, partition: PartitionRecord, page: _Page, context: CallContext
+    ) -> broker_pb2.PartitionProducers:
+        """What the leader, which is this node, knows once a quorum has confirmed it. One more than fits on the page."""
+        bounds = await self._view.host.bounds(partition.group, context.within(LIMIT_MS))
+        group = self._view.host.replicas.group(partition.group)
+        if group is None:
+            raise NotLeader("this node has no replica of the partition any more")
+        assert isinstance(group.machine, PartitionMachine), "a topic's partitions hold records"
+        remembered, machine = group.machine.producers, group.machine
+        answer = broker_pb2.PartitionProducers(partition=partition.partition, leader_epoch=bounds.term)
+        for producer, state in page.of_partition(partition.partition, machine):
+            info = answer.producers.add(producer_id=producer, producer_epoch=state.epoch)
+            if state.batches:  # else it has only taken part in transactions that have ended
+                last = state.batches[-1]
+                info.first_sequence = state.batches[0].first_sequence
+                info.last_sequence = last.next_sequence - 1
+                info.last_offset = last.base_offset + last.count - 1
+                info.last_appended.FromMilliseconds(last.wall_ms)
+            if state.transaction is not None and state.transaction.first_offset is not None:
+                info.transaction_first_offset = state.transaction.first_offset
+            info.expires_in.FromMilliseconds(remembered.expiry_ms - (machine.log_tick - state.log_tick))
+        return answer
+
+
+def _check_producer_id(producer: int) -> None:
+    if producer > PRODUCER_ID_MAX:
+        raise InvalidArgument(f"{producer} is no producer id: InitProducer gives them", field="producer_id")
+
+
+@frozen
+class _Page:
+    """Which producers are wanted."""
+
+    size: int
+    only: ProducerId
+    """0: all."""
+    partition: int
+    producer: int
+    """Behind this one of `partition`."""
+
+    @classmethod
+    def of(cls, request: broker_pb2.DescribeProducersRequest) -> Self:
+        """Raises InvalidArgument."""
+        if request.page_size > MAX_PAGE:
+            raise InvalidArgument(f"{request.page_size} producers, at most {MAX_PAGE}", field="page_size")
+        _check_producer_id(request.producer_id)
+        size = request.page_size or DEFAULT_PAGE
+        return cls(size, ProducerId(request.producer_id), request.after.partition, request.after.producer_id)
+
+    def of_partition(self, partition: int, machine: PartitionMachine) -> list[tuple[ProducerId, ProducerState]]:
+        """The first that are wanted of a partition, by id: one more than there is room for, if there are so many."""
+        behind = self.producer if partition == self.partition else 0
+        known = machine.producers
+        if not self.only:
+            return nsmallest(self.size + 1, (item for item in known if item[0] > behind), key=lambda item: item[0])
+        state = known.get(self.only, machine.log_tick)
+        return [(self.only, state)] if state is not None and self.only > behind else []
+
+    def cut(
+        self, found: list[broker_pb2.PartitionProducers], more: bool
+    ) -> tuple[list[broker_pb2.PartitionProducers], broker_pb2.ProducerPosition | None]:
+        """As much as fits, and where it ends if that is not all. `more`: `found` was itself cut, at this size."""
+        kept: list[broker_pb2.PartitionProducers] = []
+        end: broker_pb2.ProducerPosition | None = None
+        room = self.size
+        for entry in found:
+            if room == 0 and (more or entry.producers):
+                return kept, end
+            fits = entry.producers[:room]
+            kept.append(
+                broker_pb2.PartitionProducers(
+                    partition=entry.partition, leader_epoch=entry.leader_epoch, producers=fits
+                )
+            )
+            room -= len(fits)
+            if fits:
+                end = broker_pb2.ProducerPosition(partition=entry.partition, producer_id=fits[-1].producer_id)
+            if len(fits) < len(entry.producers):
+                return kept, end
+        return kept, end if more else None
+
+
+API_LEVEL = 14
+"""What clients may ask for: `GetServerInfoResponse.api_level` says how it grows, and what each level brought."""
+
+
+@frozen
+class ServerFacts:
+    """What this process says of itself."""
+
+    boot_count: BootCount
+    max_message_bytes: int
+    max_batch_bytes: int
+    produce_timeout_ms: int = 30_000
+    unready: Callable[[], Sequence[str]] = tuple
+    """Why clients are not served well here, a line each."""
+
+
+class BrokerService:
+    def __init__(self, view: MetadataView, facts: ServerFacts, clock: Clock, calls: CallDispatcher) -> None:
+        self._view = view
+        self._clock = clock
+        self._facts = facts
+        self._producing = ProduceMethod(view, facts.produce_timeout_ms)
+        self._once = ProduceOnce(self._producing, view, calls, clock)
+        self._fetching = FetchMethod(view)
+        self._offsets = Offsets(view)
+        self._producers = Producers(view)
+
+    def entries(self) -> dict[str, MethodHandler | StreamHandler]:
+        return {
+            "Broker.Produce": MethodHandler(
+                self._once.produce,
+                reads=False,
+                target=self._once.target,
+                begin=self._producing.begin,
+            ),
+            "Broker.ProduceStream": StreamHandler(produce_stream, refuses=True),
+            "Broker.Subscribe": StreamHandler(subscribe),
+            "Broker.Fetch": MethodHandler(self._fetching.fetch, reads=True, target=self._fetching.target),
+            "Broker.ListOffsets": MethodHandler(self._offsets.list_offsets, reads=True, target=self._offsets.target),
+            "Broker.InitProducer": MethodHandler(self._producers.init_producer, reads=False),
+            "Broker.DescribeProducers": MethodHandler(
+                self._producers.describe_producers, reads=True, target=self._producers.describe_target
+            ),
+            "Broker.GetMetadata": MethodHandler(self.get_metadata, reads=True),
+            "Broker.GetServerInfo": MethodHandler(self.get_server_info, reads=True),
+        }
+
+    async def get_metadata(
+        self, request: broker_pb2.GetMetadataRequest, context: CallContext
+    ) -> broker_pb2.GetMetadataResponse:
+        """A topic that is asked for by name and not known here is left out."""
+        await self._view.until_replayed(context)
+        image = self._view.cluster.image
+        if request.topics:
+            names = sorted({name for name in request.topics if name in image.topics})
+        else:
+            names = sorted(name for name, topic in image.topics.items() if topic.kind is TopicKind.RECORDS)
+        controller, _ = self._view.cluster.controller() or NOBODY
+        return broker_pb2.GetMetadataResponse(
+            header=self._view.controller_header(),
+            nodes=self._view.nodes(),
+            topics=[self._view.topic_info(image.topics[name]) for name in names],
+            controller_node_id=controller,
+            metadata_version=image.version,
+            time_ms=self._clock.wall_ms(),
+        )
+
+    async def get_server_info(
+        self, _request: broker_pb2.GetServerInfoRequest, _context: CallContext
+    ) -> broker_pb2.GetServerInfoResponse:
+        return broker_pb2.GetServerInfoResponse(
+            header=self._view.controller_header(),
+            version=__version__,
+            api_level=API_LEVEL,
+            boot_count=self._facts.boot_count,
+            max_message_bytes=self._facts.max_message_bytes,
+            max_batch_bytes=self._facts.max_batch_bytes,
+            unready=self._facts.unready(),
+        )

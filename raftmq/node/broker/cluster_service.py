@@ -1,0 +1,384 @@
+"""The service Cluster but for operations: nodes, replicas, leadership, and what one node knows of the others.
+
+No node sees the whole cluster: with one link cut, three nodes have three opinions. For the truth, ask each of them,
+directly or through another one, and join the answers (``raftmq.client.cluster``)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Any
+
+from google.protobuf.timestamp_pb2 import Timestamp
+
+from raftmq.common.auth.keys import Seeds
+from raftmq.common.auth.rules import rule_to_proto
+from raftmq.common.auth.tokens import TokenVerifier
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Tick
+from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.core.metadata.image import MetadataImage, NodeRecord
+from raftmq.core.raft.types import Role
+from raftmq.errors import InvalidArgument, UnknownNode
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, AtNode, MethodHandler, Target, by_controller
+from raftmq.node.broker.security.acl_dry_run import Rehearsal
+from raftmq.node.broker.security.quotas import Quotas
+from raftmq.node.broker.view import NOBODY, MetadataView, node_info
+from raftmq.node.interfaces import DiskLevel, StorageError, Store
+from raftmq.node.replica.leader.backpressure import Backpressure, Full
+from raftmq.node.replica.replica import Replica
+from raftmq.v1 import cluster_pb2
+from raftmq.version import __version__
+
+HEARD_WITHIN_MS = 6_000
+"""A node that says nothing for so long is not heard, unless the configuration says otherwise."""
+
+
+async def _is_nowhere(_: NodeId) -> bool:
+    return False
+
+
+@frozen
+class Surroundings:
+    """What the rest of the node knows. The default: it is alone, and all is well."""
+
+    others: Callable[[], Collection[NodeId]] = tuple
+    """The nodes that cluster.yml or the metadata names, but for this one."""
+    is_connected: Callable[[NodeId], bool] = lambda node: False
+    heard_within_ms: int = HEARD_WITHIN_MS
+    unready: Callable[[], Sequence[str]] = tuple
+    """Why clients are not served well here, a line each."""
+    restraints: Callable[[], Sequence[cluster_pb2.Restraint]] = tuple
+    """What holds back those who produce to partitions that are led here."""
+    is_open: bool = True
+    """Clients need neither a user nor a certificate."""
+    enforces_permissions: bool = False
+    rehearsal: Rehearsal | None = None
+    """What permissions would refuse; None: they are enforced, or callers have no names."""
+    security: Security = PLAIN_TEXT
+    """How this node's ports are secured."""
+    plain_text_clients: Callable[[], Sequence[str]] = tuple
+    """Hosts that have connected in plain text lately, while this node accepts both."""
+    seeds: Seeds | None = None
+    """Of access keys."""
+    tokens: TokenVerifier | None = None
+    """None: no other system's tokens are accepted."""
+    slow_sync_ms: Callable[[], int] = lambda: 0
+    """How long a sync takes, while the disk is slow; 0: it keeps up."""
+    accepts: Callable[[NodeId], Awaitable[bool]] = _is_nowhere
+    """Whether a process accepts connections where a node is to be."""
+
+
+class OtherNodes:
+    """`known`: the nodes that cluster.yml or the metadata names, but for `me`. `accepts`: whether a process accepts
+    connections where a node is to be."""
+
+    def __init__(
+        self,
+        me: NodeId,
+        known: Callable[[], Collection[NodeId]],
+        accepts: Callable[[NodeId], Awaitable[bool]] = _is_nowhere,
+    ) -> None:
+        self._me = me
+        self._known = known
+        self.accepts = accepts
+
+    def with_me(self) -> list[NodeId]:
+        return sorted({self._me, *self._known()})
+
+    def target(self, request: Any) -> AtNode | None:
+        """The node that ``request.node_id`` names; None: it names this node, or none. Raises UnknownNode."""
+        node = NodeId(request.node_id)
+        if node in (0, self._me):
+            return None
+        if node not in self._known():
+            raise UnknownNode(f"there is no node {node}", field="node_id")
+        return AtNode(node)
+
+
+def removed_nodes(image: MetadataImage) -> list[NodeId]:
+    """Nodes that an operator has removed, and that have not been added anew: cluster.yml may name them for ever."""
+    known = image.nodes.keys() | image.addresses().keys()
+    return sorted({replica.node for replica in image.removed} - known)
+
+
+def chain_at(group: Replica, index: LogIndex, store: Store) -> bytes | None:
+    """The chain hash up to `index`; None where the log no longer, or not yet, reaches there.
+
+    Reads one row from disk where the entry is not in memory: call it off the event loop.
+    """
+    if index == group.row.raft_start - 1:
+        return group.row.anchor.chain
+    entry = group.entry(index)
+    if entry is not None:
+        return entry.chain
+    if index < group.row.raft_start:
+        return None
+    try:
+        return store.read_entries(group.generation, index, index, 1)[0].chain
+    except StorageError:
+        # The replica may have been dropped or truncated meanwhile; damage is the pump's to find, and to act upon.
+        return None
+
+
+RECENT_MS = 15_000
+"""A producer that is held back retries within seconds: after so long without a refusal it is over."""
+CLIENTS_NAMED = 10
+
+
+def restraints(
+    backpressure: Backpressure, quotas: Quotas, image: MetadataImage, now: Tick
+) -> list[cluster_pb2.Restraint]:
+    """As of the last seconds."""
+    return [*_depths(backpressure, image, now), *_quotas(quotas)]
+
+
+def _depths(backpressure: Backpressure, image: MetadataImage, now: Tick) -> list[cluster_pb2.Restraint]:
+    """One for each topic and group that is to blame."""
+    found: dict[tuple[str, str, str], cluster_pb2.Restraint] = {}
+    for (group, queue), full in sorted(backpressure.full.items()):
+        partition_of = image.groups.get(group)
+        if partition_of is None or now - full.at >= RECENT_MS:
+            del backpressure.full[group, queue]
+            continue
+        topic, partition = partition_of
+        behind = f"queue group {queue}" if queue else backpressure.behind(group)
+        said = found.setdefault((topic, behind, full.what), cluster_pb2.Restraint(topic=topic, refuses=True))
+        said.partitions.append(partition)
+        said.group = behind.removeprefix("consumer group ").removeprefix("queue group ")
+        said.cause = _cause(topic, behind, full, is_own=bool(queue))
+    return list(found.values())
+
+
+def _cause(topic: str, behind: str, full: Full, *, is_own: bool) -> str:
+    became = "kept waiting" if full.overflow.name == "BLOCK" else full.what
+    if is_own:
+        return f"{behind} has more before it than its settings allow, and records are {became}: add workers"
+    why = f"records are {became}, as partitions are deeper than the topic allows"
+    if not behind:
+        return f"{why}: 'raftmq topic alter {topic}' changes that"
+    return f"{why}, and {behind} is furthest behind: have it read on, or delete it if it is not needed any more"
+
+
+def _quotas(quotas: Quotas) -> list[cluster_pb2.Restraint]:
+    held = quotas.recently_held(RECENT_MS / 1000)[:CLIENTS_NAMED]
+    return [
+        cluster_pb2.Restraint(cause=f"client {client} is beyond its {quota}: see 'raftmq quota list'", refuses=True)
+        for client, quota in held
+    ]
+
+
+DESCRIBE_CLUSTER = "/raftmq.v1.Cluster/DescribeCluster"
+TRANSFER_LIMIT_MS = 10_000
+SILENCE_MAX_MS = 2**39
+"""Longer than any silence that was measured: the node was never heard."""
+
+_DISK_LEVELS = {level: cluster_pb2.DiskLevel.Value(f"DISK_LEVEL_{level.name}") for level in DiskLevel}
+
+
+class ClusterService:
+    def __init__(self, view: MetadataView, store: Store, nodes: OtherNodes, around: Surroundings) -> None:
+        self._view = view
+        self._store = store
+        self._nodes = nodes
+        self._around = around
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Cluster.DescribeCluster": MethodHandler(self.describe_cluster, reads=True, target=self._nodes.target),
+            "Cluster.ListReplicas": MethodHandler(self.list_replicas, reads=True, target=self._nodes.target),
+            "Cluster.TransferLeader": MethodHandler(self.transfer_leader, reads=False, target=self._transfer_target),
+            "Cluster.RaiseClusterVersion": by_controller(self.raise_cluster_version, version="cluster version"),
+        }
+
+    # -- DescribeCluster -------------------------------------------------------------------------------------------
+
+    async def describe_cluster(
+        self, request: cluster_pb2.DescribeClusterRequest, _context: CallContext
+    ) -> cluster_pb2.DescribeClusterResponse:
+        """As this node sees it: an operator needs an answer most when there is no leader to ask."""
+        view = self._view
+        controller, controller_epoch = view.cluster.controller() or NOBODY
+        led, held = self._loads()
+        controllers = view.host.replicas.group(CONTROLLER_GROUP)
+        voters = set() if controllers is None else {voter.node for voter in controllers.voters()}
+        nodes = [
+            self._node(node, led[node_id], held[node_id], node_id in voters)
+            for node_id, node in sorted(view.cluster.image.nodes.items())
+        ]
+        return cluster_pb2.DescribeClusterResponse(
+            header=view.controller_header(),
+            cluster_name=view.cluster.cluster_name,
+            nodes=nodes,
+            controller_node_id=controller,
+            controller_epoch=controller_epoch,
+            topics=() if request.without_topics else view.topics(include_internal=True),
+            version=self._version(),
+            view=self._own_view(),
+            removed_node_ids=removed_nodes(view.cluster.image),
+        )
+
+    def _own_view(self) -> cluster_pb2.NodeView:
+        """What only this node can know."""
+        around, cluster = self._around, self._view.cluster
+        rehearsal = around.rehearsal
+        gone, expires_s = removed_nodes(cluster.image), around.security.expires_s()
+        return cluster_pb2.NodeView(
+            software_version=__version__,
+            links=[
+                cluster_pb2.NodeLink(
+                    node_id=node,
+                    connected=around.is_connected(node),
+                    heard=cluster.node_silence_ms(node) < around.heard_within_ms,
+                )
+                for node in sorted(around.others())
+                if node not in gone
+            ],
+            metadata_index=cluster.image.version,
+            unready=around.unready(),
+            restraints=around.restraints(),
+            open=around.is_open,
+            certificate_expires=Timestamp(seconds=expires_s) if expires_s else None,
+            accepts_both=around.security.accepts_both,
+            plain_text_clients=around.plain_text_clients(),
+            enforces_permissions=around.enforces_permissions,
+            suspect=any(group.row.suspect for group in self._view.host.replicas.groups.values()),
+            missing_rules=() if rehearsal is None else map(rule_to_proto, rehearsal.missing_rules()),
+            nameless_clients=() if rehearsal is None else rehearsal.nameless(),
+            slow_sync_ms=around.slow_sync_ms(),
+            time_ms=self._view.host.wall_ms(),
+        )
+
+    def _version(self) -> cluster_pb2.ClusterVersion:
+        standing, hold = self._view.cluster.version_standing(), self._view.cluster.upgrade.hold()
+        version = cluster_pb2.ClusterVersion(
+            version=standing.version,
+            newest=standing.newest,
+            behind_node_ids=standing.behind,
+            unheard_node_ids=standing.unheard,
+        )
+        if hold is not None:
+            version.hold.version = hold.version
+            version.hold.held_by_node_ids.extend(hold.held_by)
+            version.hold.away_node_ids.extend(hold.away)
+            if hold.rises_in_ms is not None:
+                version.hold.rises_in.FromMilliseconds(hold.rises_in_ms)
+        return version
+
+    async def raise_cluster_version(
+        self, request: cluster_pb2.RaiseClusterVersionRequest, context: CallContext
+    ) -> cluster_pb2.RaiseClusterVersionResponse:
+        """What was held back so that nodes could be put back is used from now on."""
+        await self._view.cluster.upgrade.finish(
+            request.version, context.within(DECISION_LIMIT_MS), validate_only=request.validate_only
+        )
+        return cluster_pb2.RaiseClusterVersionResponse(header=self._view.controller_header(), version=self._version())
+
+    def _loads(self) -> tuple[Counter[NodeId], Counter[NodeId]]:
+        """(partitions led, replicas held) by node."""
+        led: Counter[NodeId] = Counter()
+        held: Counter[NodeId] = Counter()
+        for topic in self._view.cluster.image.topics.values():
+            for partition in topic.partitions:
+                held.update(replica.node for replica in partition.replicas)
+                leader = self._view.host.leader_of(partition.group)
+                if leader is not None:
+                    led[leader[0]] += 1
+        return led, held
+
+    def _node(self, node: NodeRecord, led: int, held: int, votes: bool) -> cluster_pb2.ClusterNode:
+        described = cluster_pb2.ClusterNode(
+            info=node_info(node),
+            boot_count=node.boot_count,
+            led_partitions=led,
+            replicas=held,
+            controller_voter=votes,
+            leaving=node.leaving,
+            max_cluster_version=node.max_cluster_version,
+        )
+        silence_ms = self._view.cluster.node_silence_ms(node.id.node)
+        if silence_ms < SILENCE_MAX_MS:
+            described.disk_level = _DISK_LEVELS[self._view.host.disk_of(node.id.node)]
+            described.last_heard.FromMilliseconds(silence_ms)
+        return described
+
+    # -- ListReplicas ----------------------------------------------------------------------------------------------
+
+    async def list_replicas(
+        self, request: cluster_pb2.ListReplicasRequest, _context: CallContext
+    ) -> cluster_pb2.ListReplicasResponse:
+        states = [await self._state(group, LogIndex(request.at_log_index)) for group in self._wanted(request)]
+        return cluster_pb2.ListReplicasResponse(header=self._view.controller_header(), replicas=states)
+
+    def _wanted(self, request: cluster_pb2.ListReplicasRequest) -> list[Replica]:
+        image = self._view.cluster.image
+        groups = [group for _, group in sorted(self._view.host.replicas.groups.items())]
+        if not request.topics:
+            return groups
+        wanted = {group_id for name in request.topics for group_id in _groups_of(name, image)}
+        return [group for group in groups if group.id in wanted]
+
+    async def _state(self, group: Replica, at: LogIndex) -> cluster_pb2.ReplicaState:
+        """The controller's group, and a replica whose topic is gone, has no topic name."""
+        status, peers = group.node.status(), {}
+        if status.role is Role.LEADER:
+            peers = {member.node: peer for member, peer in sorted(status.peers.items())}
+        topic, partition = self._view.cluster.image.groups.get(group.id, ("", 0))
+        leadership = self._view.host.replicas.leadership(group.id)
+        in_sync = () if leadership is None else leadership.announced or ()
+        state = cluster_pb2.ReplicaState(
+            topic=topic,
+            partition=partition,
+            group_id=group.id,
+            role=status.role.value,
+            term=status.term,
+            leader_node_id=0 if status.leader is None else status.leader.node,
+            last_index=status.last_index,
+            persisted_index=status.persisted_index,
+            commit_index=status.commit_index,
+            applied_index=status.applied_index,
+            log_start_offset=group.machine.log_start_offset,
+            log_end_offset=group.end_offset,
+            high_watermark=group.machine.next_offset,
+            suspect=status.suspect,
+            in_sync=sorted(member.node for member in in_sync),
+            log_bytes=group.stored_bytes,
+            lag={node: max(0, status.last_index - peer.match_index) for node, peer in peers.items()},
+        )
+        index = at if 0 < at <= group.node.last_index else group.node.commit_index
+        chain = await asyncio.to_thread(chain_at, group, index, self._store)
+        if chain is not None:
+            state.chain_hash, state.chain_index = chain, index
+        return state
+
+    # -- TransferLeader --------------------------------------------------------------------------------------------
+
+    def _transfer_target(self, request: cluster_pb2.TransferLeaderRequest) -> Target:
+        if request.to_node_id and NodeId(request.to_node_id) not in self._view.cluster.image.nodes:
+            raise UnknownNode(f"there is no node {request.to_node_id}", field="to_node_id")
+        return Target(self._group_of(request), TRANSFER_LIMIT_MS)
+
+    def _group_of(self, request: cluster_pb2.TransferLeaderRequest) -> GroupId:
+        if request.topic:
+            return self._view.partition(self._view.any_topic(request.topic), request.partition).group
+        if request.partition:
+            raise InvalidArgument("the controller's group has no partitions", field="partition")
+        return CONTROLLER_GROUP
+
+    async def transfer_leader(
+        self, request: cluster_pb2.TransferLeaderRequest, _context: CallContext
+    ) -> cluster_pb2.TransferLeaderResponse:
+        """Begin it: leadership is there when the new leader says so."""
+        group = self._group_of(request)
+        self._view.host.transfer(group, NodeId(request.to_node_id) if request.to_node_id else None)
+        return cluster_pb2.TransferLeaderResponse(header=self._view.header(group))
+
+
+def _groups_of(topic: str, image: MetadataImage) -> list[GroupId]:
+    """The groups of a topic; the empty name is the controller's. None of an unknown one: this node may hold none."""
+    if not topic:
+        return [CONTROLLER_GROUP]
+    found = image.topics.get(topic)
+    return [] if found is None else [partition.group for partition in found.partitions]

@@ -1,0 +1,434 @@
+"""The life of a call, from bytes to bytes: parse it, find out who answers, answer or forward it, in time.
+
+Requests and responses stay bytes at both ends, so that a forwarded call is neither written nor parsed a second time."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Mapping
+from functools import partial
+from random import Random
+from typing import Any
+
+from google.protobuf.message import Message
+
+from raftmq.common.auth.authentication import Authenticator
+from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.permissions import Sees, everything
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, Term
+from raftmq.common.timers import next_turn
+from raftmq.core.records.wire import parse_request
+from raftmq.errors import (
+    DeadlineExceeded,
+    NoLeader,
+    NotLeader,
+    NotReady,
+    Outcome,
+    RaftmqError,
+    ShuttingDown,
+    Unauthenticated,
+    Unavailable,
+    Unimplemented,
+    UnknownQueueGroup,
+    UnknownTopic,
+)
+from raftmq.node.broker.dispatch.deadlines import UNKNOWN_NAME_WAIT_MS, CallContext, LeaderRetry, answer_within_ms
+from raftmq.node.broker.dispatch.fan_out import fan_out
+from raftmq.node.broker.dispatch.methods import (
+    AtNode,
+    FanOut,
+    Method,
+    MethodHandler,
+    Respond,
+    Responders,
+    StreamHandler,
+    StreamMethod,
+    SubRequest,
+    Target,
+    build_table,
+)
+from raftmq.node.broker.dispatch.routing import Forwarder, may_route_again, route
+from raftmq.node.broker.dispatch.streams import Send, Stream
+from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.quotas import Allowance, Quotas
+from raftmq.node.broker.security.redaction import retelling
+from raftmq.node.controller.controller import Controller
+from raftmq.node.controller.unused import Readers
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.membership import no_leader
+from raftmq.node.replica.resources import MemoryBudget
+
+BACKSTOP_MS = 20
+"""How long after its deadline a handler is cut off that has not ended by itself: those that do end know more."""
+CALLERS_CHECKED_EVERY_S = 2.0
+CATCH_UP_MS = 500
+_KNOWN_HERE_AFTERWARDS = frozenset(f"/raftmq.v1.Admin/{verb}Topic" for verb in ("Create", "Alter", "Delete"))
+"""A node that has handed one of these on answers when its own metadata shows what was done, or after `CATCH_UP_MS`:
+its caller's next question, whether the topic is there, mostly comes at once."""
+_USES_TOPIC = frozenset({"/raftmq.v1.Broker/Fetch", "/raftmq.v1.Queue/Receive"})
+"""While one of these is answered its topic is in use: see ``controller.unused``. All other ways to read call them."""
+
+Answer = Message | bytes
+"""A response: bytes as another node wrote them, or a message that was made here."""
+
+
+class CallDispatcher:
+    """Every call of this node, whether it came from a client or from another node."""
+
+    def __init__(
+        self,
+        host: LocalPartitions,
+        cluster: Controller,
+        forwarder: Forwarder,
+        rng: Random,
+        admission: Admission,
+        authenticator: Authenticator,
+    ) -> None:
+        self.methods: Mapping[str, Method] = {}
+        self.streams: Mapping[str, StreamMethod] = {}
+        self._host = host
+        self._cluster = cluster
+        self._forwarder = forwarder
+        self._rng = rng
+        self.admit_by(admission)
+        self.authenticator = authenticator
+        self.quotas = Quotas(cluster, time.monotonic)
+        self.readers = Readers()
+        self._open: dict[Stream, None] = {}
+
+    @property
+    def budget(self) -> MemoryBudget:
+        """What calls under way may take of this node's memory. Requests count from the moment at which they arrive."""
+        return self._host.budget
+
+    def set_methods(self, entries: Mapping[str, MethodHandler | StreamHandler]) -> None:
+        """Before anything is served, and once. They come late because some are made of calls of this dispatcher."""
+        self.methods, self.streams = build_table(entries)
+
+    # -- one request, one response -----------------------------------------------------------------------------------
+
+    async def serve(
+        self, name: str, data: bytes, remaining_ms: float | None, caller: Caller, *, forwarded: bool = False
+    ) -> bytes:
+        """Answer the request `data` of the method `name`.
+
+        `remaining_ms`: how long the caller will still wait; None: not said. `forwarded`: it came from another node.
+        Raises RaftmqError; whatever else it raises is a bug.
+        """
+        method = self.methods.get(name)
+        if method is None:
+            raise Unimplemented(f"this node has no method {name[:100]}")
+        request = parse_request(method.request_class, data)
+        context = CallContext.starting(answer_within_ms(remaining_ms), caller, forwarded=forwarded)
+        if context.remaining_ms == 0:
+            raise DeadlineExceeded("there was no time left when the call arrived", outcome=Outcome.NOT_APPLIED)
+        answer: Awaitable[Answer] = _in_time(method, context, self._call(method, request, data, context))
+        if self.authorizer is not None and self.authorizer.notes(name, forwarded=forwarded):
+            answer = self.authorizer.noted(name, request, caller, answer)
+        response = await answer
+        return response if isinstance(response, bytes) else response.SerializeToString()
+
+    async def _call(self, method: Method, request: Message, data: bytes | None, context: CallContext) -> Answer:
+        """`data`: the bytes of `request`, where it came in bytes of its own."""
+        responders = await self.target(method.name, request, context)
+        return await self._answer(method, request, data, responders, context)
+
+    async def _answer(
+        self,
+        method: Method,
+        request: Message,
+        data: bytes | None,
+        responders: Responders,
+        context: CallContext,
+        retry: LeaderRetry | None = None,
+    ) -> Answer:
+        """Have `request` answered, and ask again while its leader moves. `retry`: that of the whole, for a part."""
+        while True:
+            if responders is None:
+                return await self._handle(method, request, context)
+            if isinstance(responders, AtNode):
+                if context.forwarded:
+                    raise Unavailable(f"node {responders.node} was asked for, and this is node {self._cluster.node_id}")
+                return await self._hand_on(responders.node, method, data or request.SerializeToString(), context)
+            context = context.narrowed(responders.limit_ms)
+            if isinstance(responders, FanOut):
+                return await self._fan_out(method, responders, context, retry)
+            target = responders
+            try:
+                if target.group != CONTROLLER_GROUP and self._cluster.image.partition(target.group) is None:
+                    # The topic is deleted: no leader will ever come. Checked again, the request tells what is missing.
+                    responders, data = self.find(method.name, request, context), None
+                    if not isinstance(responders, Target):
+                        continue
+                    target = responders
+                return await self._attempt(method, request, data, target, context)
+            except RaftmqError as error:
+                # The node that forwarded the call retries it, and may know more.
+                waits = context.patient and not context.forwarded and not target.no_forward
+                if not (waits and may_route_again(error, reads=method.entry.reads)):
+                    raise
+                retry = retry or self.patience(context)
+                await retry.wait_after(error)
+                if target.reroute is not None:
+                    responders = target.reroute()
+
+    async def _fan_out(
+        self, method: Method, plan: FanOut, context: CallContext, retry: LeaderRetry | None = None
+    ) -> Message:
+        async def ask(part: SubRequest) -> Message:
+            responders = part.target or await self.target(method.name, part.request, context)
+            answer = await self._answer(method, part.request, None, responders, context, retry)
+            return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
+
+        merged: Message = await fan_out(plan.requests, ask, plan.merge, plan.until)
+        return merged
+
+    async def _attempt(
+        self, method: Method, request: Message, data: bytes | None, target: Target, context: CallContext
+    ) -> Answer:
+        """Route once, by what is known at this moment."""
+        leads = self._host.leads(target.group)
+        if target.any_replica and not leads and self._host.follows(target.group):
+            try:
+                return await self._handle(method, request, context)
+            except (NotReady, NotLeader):
+                pass  # this replica is behind: the leader is not
+        node = route(
+            self._cluster.node_id,
+            leads=leads,
+            leader=self._leader(target),
+            no_forward=target.no_forward,
+            forwarded=context.forwarded,
+            leaderless=partial(self._leaderless, target.group),
+        )
+        if node == self._cluster.node_id:
+            return await self._handle(method, request, context)
+        body = request.SerializeToString() if target.amended or data is None else data
+        answer = await self._hand_on(node, method, body, context)
+        if method.name in _KNOWN_HERE_AFTERWARDS:
+            await self._cluster.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
+        return answer
+
+    async def _as_reader(self, method: Method, request: Any, context: CallContext) -> Message:
+        topic = request.topic
+        self.readers.came(topic)
+        try:
+            answer: Message = await method.entry.handler(request, context)
+        finally:
+            self.readers.went(topic)
+        return answer
+
+    def _handle(self, method: Method, request: Message, context: CallContext) -> Awaitable[Message]:
+        is_read = method.name in _USES_TOPIC
+        answer = self._as_reader(method, request, context) if is_read else method.entry.handler(request, context)
+        if self.authorizer is None or method.name not in self.authorizer.special_answers:
+            return answer
+        return self.authorizer.answer(method.name, request, context.caller, answer)
+
+    async def _hand_on(self, node: NodeId, method: Method, body: bytes, context: CallContext) -> bytes:
+        try:
+            return await self._forwarder(node, method.name, body, context.within(context.remaining_ms), context.caller)
+        except RaftmqError as error:
+            if method.entry.reads:
+                error.outcome = Outcome.NOT_APPLIED
+            raise
+
+    def _leaderless(self, group: GroupId) -> NoLeader:
+        """Why `group` has no leader, as far as this node can tell."""
+        held, found = self._host.replicas.group(group), self._cluster.image.partition(group)
+        voters = () if found is None else found[1].replicas
+        voters = voters if held is None else tuple(held.voters())
+        what = "the controller" if group == CONTROLLER_GROUP else "the partition"
+        what = what if found is None else f"{found[0].name}/{found[1].partition}"
+        return no_leader(what, (voter.node for voter in voters), self._cluster.node_silence_ms)
+
+    def _leader(self, target: Target) -> tuple[NodeId, Term] | None:
+        if target.group == CONTROLLER_GROUP:
+            return self._cluster.controller()
+        return self._host.leader_of(target.group)
+
+    # -- who is let in, and who answers ------------------------------------------------------------------------------
+
+    def admit_by(self, admission: Admission) -> None:
+        """Before anything is served."""
+        self._admission = admission
+        self.authorizer = admission.authorizer
+
+    def admits(self, caller: Caller) -> bool:
+        """Whether `caller` may do anything but sign in: to be asked before anything costly is done for a request that
+        has not become a call yet."""
+        return self._admission.admits(caller)
+
+    def sees(self, caller: Caller) -> Sees:
+        """What `caller` may know of. Whoever counts things, or names them in a text, goes by it."""
+        return everything if self.authorizer is None else self.authorizer.sees(caller)
+
+    def trusts(self, name: str, caller: Caller) -> bool:
+        """Whether `caller` could do anything by the stream `name`."""
+        return self._admission.trusts(name, caller)
+
+    def check(self, name: str, request: Message | None, caller: Caller) -> None:
+        """Raise the RaftmqError by which a call would be refused to `caller`; for what is answered without one."""
+        if self._admission.check is not None:
+            self._admission.check(name, request, caller)
+
+    def rehearse(self, name: str, caller: Caller) -> None:
+        """Note what `caller` would lack for a method without names, if there were permissions."""
+        if self.authorizer is None:
+            self.check(name, None, caller)
+
+    def find(self, name: str, request: Message, context: CallContext) -> Responders:
+        """Who answers `request`, which is checked as far as any node can. Raises RaftmqError.
+
+        Every request comes through here before anything is done for it: those of clients, those that other nodes
+        forward, each one that a stream carries, and those that this node makes itself. What may refuse a request for
+        its caller, its method and the names in it belongs here, before the names are looked up.
+        """
+        self.check(name, request, context.caller)
+        return self._responders(name, request)
+
+    def _responders(self, name: str, request: Message) -> Responders:
+        target = self.methods[name].entry.target
+        return None if target is None else target(request)
+
+    async def target(self, name: str, request: Message, context: CallContext) -> Responders:
+        """As ``find``, but wait a little for a topic or group that is not known here: it may have been created through
+        another node a moment ago."""
+        retry: LeaderRetry | None = None
+        allowed = False
+        while True:
+            try:
+                if not allowed:
+                    self.check(name, request, context.caller)
+                    allowed = True
+                return self._responders(name, request)
+            except (UnknownTopic, UnknownQueueGroup) as error:
+                if not allowed or self._host.leads(CONTROLLER_GROUP):
+                    raise
+                retry = retry or self.patience(context)
+                await retry.wait_after(error, UNKNOWN_NAME_WAIT_MS)
+            except NotReady as error:
+                if context.forwarded:
+                    raise
+                retry = retry or self.patience(context)
+                await retry.wait_after(error)
+
+    # -- streams -----------------------------------------------------------------------------------------------------
+
+    async def serve_stream(
+        self,
+        name: str,
+        requests: AsyncIterator[bytes],
+        send: Send,
+        allowance: Allowance,
+        caller: Caller,
+        *client: Any,
+    ) -> None:
+        """Serve a stream until it ends. `client`: further arguments of `Stream`. Raises RaftmqError; whatever else it
+        raises is a bug."""
+        method = self.streams[name]
+        if self.authorizer is not None:
+            self.authorizer.check_stream(name, caller)
+        else:
+            self.check(name, None, caller)
+        stream = Stream(method, requests, send, allowance, caller, *client)
+        self._open[stream] = None
+        try:
+            serving = method.entry.handler(self, stream)
+            await (serving if self.authorizer is None else self.authorizer.serve_stream(name, caller, serving))
+        finally:
+            del self._open[stream]
+            stream.close()
+
+    @property
+    def open_streams(self) -> int:
+        return len(self._open)
+
+    async def watch_callers(self) -> None:
+        """End streams whose callers have lost their session: it has expired, or the user was deleted or has another
+        password. Until cancelled."""
+        while True:
+            await next_turn(CALLERS_CHECKED_EVERY_S)
+            for stream in tuple(self._open):
+                try:
+                    await stream.check_caller()
+                except Unauthenticated as error:
+                    stream.end(error)
+                except RaftmqError:
+                    pass  # this node cannot tell now: the next look may
+
+    def end_streams(self) -> None:
+        """The node stops: let every stream settle what is under way, and end it."""
+        for stream in self._open:
+            stream.end(ShuttingDown("this node is shutting down: go on through another one"))
+
+    # -- requests of streams, and of this node itself ----------------------------------------------------------------
+
+    async def call(self, name: str, request: Message, context: CallContext) -> Any:
+        """The response to `request`. Raises RaftmqError."""
+        method = self.methods[name]
+        answer = await _in_time(method, context, self._call(method, request, None, context))
+        return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
+
+    async def call_for_client(
+        self, counts: CallCounts, name: str, request: Message, context: CallContext, payer: str | None
+    ) -> Any:
+        """As ``call``, for a client that speaks another protocol than gRPC: Kafka's, AMQP, or HTTP with JSON. The call
+        is counted, and is in the audit log if it is administrative.
+
+        `payer`: whose quota the call uses. A client that is beyond it waits here: an error would be taken for a loss,
+        where a late answer slows it down. None: several clients share the call, and have paid.
+        """
+        payer = payer if self.quotas.active else None
+        if payer is not None:
+            await self.quotas.until_admitted(payer, name, request.ByteSize())
+        call = self.call(name, request, context)
+        if self.authorizer is not None and name in self.authorizer.administrative:
+            call = self.authorizer.noted(name, request, context.caller, call)
+        try:
+            response = await call
+        except RaftmqError as error:
+            counts.add(name, error.reason)
+            raise
+        counts.add(name, "OK")
+        if payer is not None:
+            self.quotas.answered(payer, name, response.ByteSize())
+            await self.quotas.until_paid(payer, name)
+        return response
+
+    async def answer(self, name: str, request: Message, responders: Responders, context: CallContext) -> Any:
+        """As ``call``, where ``find`` or ``target`` has said who answers."""
+        method = self.methods[name]
+        answer = await _in_time(method, context, self._answer(method, request, None, responders, context))
+        return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
+
+    async def fan_out(self, name: str, plan: FanOut, context: CallContext) -> Any:
+        """The merged answers to several requests of one method. Raises what ``FanOut.merge`` raises."""
+        return await self._fan_out(self.methods[name], plan, context)
+
+    def begin(self, name: str, request: Message, responders: Responders, context: CallContext, settle: Respond) -> bool:
+        """Answer `request` by ``settle``, as soon as it can be. False where it takes more than this node: then
+        ``answer`` is to be asked. Raises RaftmqError."""
+        begin = self.methods[name].entry.begin
+        if begin is None or not isinstance(responders, Target) or not self._host.leads(responders.group):
+            return False
+        if self.authorizer is not None:
+            settle = retelling(settle, self.sees(context.caller))
+        return begin(request, context.narrowed(responders.limit_ms), settle)
+
+    def patience(self, context: CallContext) -> LeaderRetry:
+        return LeaderRetry(context, self._rng)
+
+
+async def _in_time(method: Method, context: CallContext, answer: Awaitable[Answer]) -> Answer:
+    """`answer`, or the error that it has not come in time."""
+    try:
+        async with asyncio.timeout_at(context.deadline + BACKSTOP_MS / 1000) as backstop:
+            return await answer
+    except TimeoutError:
+        if not backstop.expired():
+            raise
+        outcome = Outcome.NOT_APPLIED if method.entry.reads else Outcome.UNKNOWN
+        raise DeadlineExceeded("the call was not answered in time", outcome=outcome) from None

@@ -1,0 +1,84 @@
+"""What methods expect of the fields of their requests, and how they read them.
+
+Everything here raises InvalidArgument, which names the field."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+from google.protobuf.duration_pb2 import Duration
+
+from raftmq.common.auth.rules import is_group_name
+from raftmq.core.records.batch import PRODUCER_EPOCH_MAX, PRODUCER_ID_MAX, TIMESTAMP_MAX_MS
+from raftmq.errors import InvalidArgument
+from raftmq.v1 import types_pb2
+
+Default = TypeVar("Default")
+
+OFFSET_MAX = 2**63 - 1
+TIMESTAMP_SECONDS_MIN = -62_135_596_800
+TIMESTAMP_SECONDS_MAX = 253_402_300_799
+"""What google.protobuf.Timestamp allows."""
+
+
+def expect_set(request: Any, *fields: str) -> None:
+    for field in fields:
+        if not request.HasField(field):
+            raise InvalidArgument("is required", field=field)
+
+
+def expect_named(request: Any, **things: str) -> None:
+    """By field what it names: a topic, say."""
+    for field, thing in things.items():
+        if not getattr(request, field):
+            raise InvalidArgument(f"names no {thing}", field=field)
+
+
+def expect_at_most(limit: int, value: int, field: str) -> None:
+    if value > limit:
+        raise InvalidArgument(f"{value} is more than {limit}", field=field)
+
+
+def duration_ms(request: Any, field: str, default: Default, *, low: int, high: int) -> int | Default:
+    """The field in whole milliseconds, clamped to `high`; `default` where it is not set. Refused below `low`."""
+    if not request.HasField(field):
+        return default
+    value = getattr(request, field)
+    milliseconds = value.seconds * 1000 + value.nanos // 1_000_000
+    if milliseconds < low:
+        raise InvalidArgument(f"{milliseconds} ms is less than {low} ms", field=field)
+    return min(milliseconds, high)
+
+
+def timestamp_ms(request: Any, field: str, path: str = "") -> int | None:
+    """The field in milliseconds since the Unix epoch, rounded up, at most TIMESTAMP_MAX_MS; 0 for what lies before it,
+    None where it is not set. `path`: of `request`, where it is part of another, with its dot."""
+    if not request.HasField(field):
+        return None
+    value = getattr(request, field)
+    if not 0 <= value.nanos < 1_000_000_000 or not TIMESTAMP_SECONDS_MIN <= value.seconds <= TIMESTAMP_SECONDS_MAX:
+        raise InvalidArgument("is no time of the years 1 to 9999", field=path + field)
+    return min(max(0, value.seconds * 1000 + -(-value.nanos // 1_000_000)), TIMESTAMP_MAX_MS)
+
+
+def milliseconds(value: int) -> Duration:
+    duration = Duration()
+    duration.FromMilliseconds(value)
+    return duration
+
+
+def check_transaction(transaction: types_pb2.Transaction, field: str = "transaction") -> None:
+    """Of any request that belongs to one. Raises InvalidArgument."""
+    transaction_id(transaction.id, f"{field}.id")
+    if not 0 < transaction.producer_id <= PRODUCER_ID_MAX:
+        raise InvalidArgument("is required: Begin tells it", field=f"{field}.producer_id")
+    if transaction.producer_epoch > PRODUCER_EPOCH_MAX:
+        raise InvalidArgument(f"is at most {PRODUCER_EPOCH_MAX}", field=f"{field}.producer_epoch")
+
+
+def transaction_id(text: str, field: str = "id") -> None:
+    """Raises InvalidArgument."""
+    if not text:
+        raise InvalidArgument("is required", field=field)
+    if not is_group_name(text):
+        raise InvalidArgument("has 1 to 249 characters that can be seen, or spaces, and no '*'", field=field)

@@ -1,0 +1,279 @@
+"""The listener for clients: every method of the table, health and reflection, within gRPC's limits and the quotas."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, cast
+
+import grpc
+from grpc import aio
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection as grpc_reflection
+
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.methods import Method, StreamMethod, services
+from raftmq.node.broker.security.identity import Client, Identification
+from raftmq.node.broker.security.quotas import FETCHING, FREE, Allowance
+from raftmq.node.net.bind import Listener
+from raftmq.node.net.interceptor import Behaviour, CallCounts, CallInterceptor, CallLimits, Context
+from raftmq.node.net.tls_sniffing import PlainTextClients
+from raftmq.node.replica.resources import MemoryBudget
+
+HEALTH_SERVICE = "grpc.health.v1.Health"
+_SERVING = health_pb2.HealthCheckResponse.SERVING
+_NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
+_UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
+
+
+class Health(health_pb2_grpc.HealthServicer):  # type: ignore[misc]  # it has no types
+    """``grpc.health.v1`` for load balancers and orchestrators: of each service named, and of "", all together.
+
+    SERVING while the node listens, NOT_SERVING from the moment it begins to stop, so that watchers go elsewhere before
+    calls fail. The library's own servicer holds a lock while it writes to a watcher: one that does not read would keep
+    the node from stopping. Here a watcher waits for an event, and nothing waits for a watcher.
+    """
+
+    def __init__(self, services: Iterable[str]) -> None:
+        self._services = frozenset({"", *services})
+        self._leaving = asyncio.Event()
+        self._ended = asyncio.Event()
+
+    def leave(self) -> None:
+        """NOT_SERVING from now on. Idempotent."""
+        self._leaving.set()
+
+    def end(self) -> None:
+        """End the streams of all watchers, which would never end by themselves. Idempotent."""
+        self._leaving.set()
+        self._ended.set()
+
+    async def Check(self, request: health_pb2.HealthCheckRequest, context: Context) -> health_pb2.HealthCheckResponse:
+        if request.service not in self._services:
+            await context.abort(grpc.StatusCode.NOT_FOUND, "there is no such service here")
+        return health_pb2.HealthCheckResponse(status=_NOT_SERVING if self._leaving.is_set() else _SERVING)
+
+    async def Watch(
+        self, request: health_pb2.HealthCheckRequest, _context: Context
+    ) -> AsyncIterator[health_pb2.HealthCheckResponse]:
+        if request.service not in self._services:
+            yield health_pb2.HealthCheckResponse(status=_UNKNOWN)
+        else:
+            if not self._leaving.is_set():
+                yield health_pb2.HealthCheckResponse(status=_SERVING)
+                await self._leaving.wait()
+            yield health_pb2.HealthCheckResponse(status=_NOT_SERVING)
+        await self._ended.wait()
+
+
+_client: ContextVar[Client] = ContextVar("client")
+"""That of the present call."""
+ANSWER_BYTES = 1024 * 1024
+"""What an answer with records is expected to take when it is asked for."""
+IDLE_MS = 600_000
+BARE_FACTOR = 2
+"""gRPC's own limits are so many times raftmq's: between the two a refusal carries trailers, above it cannot."""
+
+UNREAD_BYTES = 512 * 1024
+"""As much as that a client may send before its request is asked for, on a node with a limit on its memory."""
+
+
+def server_options(
+    max_message_bytes: int, max_connections: int, *, has_memory_limit: bool = False
+) -> tuple[tuple[str, int], ...]:
+    """gRPC's settings for clients, who may be anywhere and may mean harm."""
+    # By default gRPC measures what the line holds, and takes in megabytes; far clients that stream are faster by it.
+    unread = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", UNREAD_BYTES))
+    return (
+        *(unread if has_memory_limit else ()),
+        # Each takes a descriptor, and storage needs some. Further connections are refused; open ones go on.
+        ("grpc.max_allowed_incoming_connections", max_connections),
+        # One without a call makes room for others. Its client connects again with its next call, and notices nothing.
+        ("grpc.max_connection_idle_ms", IDLE_MS),
+        ("grpc.max_receive_message_length", BARE_FACTOR * max_message_bytes),
+        # Answers are bounded by what they answer. A limit below that would make an error without trailers of them.
+        ("grpc.max_send_message_length", -1),
+        # Two processes would share the port, and each lose half of the connections to the other.
+        ("grpc.so_reuseport", 0),
+        ("grpc.max_concurrent_streams", 1_024),
+        ("grpc.server_handshake_timeout_ms", 10_000),
+        # A client that waits in a long poll may ask every few seconds whether the node is still there. Faster ones
+        # are a flood, and are sent away.
+        ("grpc.keepalive_permit_without_calls", 1),
+        ("grpc.http2.min_ping_interval_without_data_ms", 1_000),
+        # Clients that vanished without a word must not hold their calls for ever. The second of these is the kernel's
+        # patience with packets that nobody acknowledges. The answer to a ping may take longer, as the third says: on a
+        # slow line it stands behind all that the client sends. gRPC pings also while data comes in.
+        ("grpc.keepalive_time_ms", 30_000),
+        ("grpc.keepalive_timeout_ms", 10_000),
+        ("grpc.http2.ping_timeout_ms", 60_000),
+    )
+
+
+class ClientServer:
+    """Listens for clients on one event loop: every method of the table, ``grpc.health.v1``, and nothing else.
+
+    `reflection`: also serve reflection of services and messages, for tools like grpcurl.
+    `credentials`: for TLS; None: plain text. `plain_text`: plain text is accepted beside TLS, and this notes from whom.
+    `identification`: finds the callers; None: as where there are no permissions.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        calls: CallDispatcher,
+        *,
+        max_message_bytes: int,
+        max_concurrent_calls: int = CallLimits.calls,
+        max_connections: int = 1_024,
+        counts: CallCounts | None = None,
+        budget: MemoryBudget | None = None,
+        reflection: bool = False,
+        credentials: grpc.ServerCredentials | None = None,
+        plain_text: PlainTextClients | None = None,
+        identification: Identification | None = None,
+    ) -> None:
+        self.counts = CallCounts() if counts is None else counts
+        self._listener = Listener(address, max_connections, credentials, plain_text)
+        self._identification = identification or Identification(calls.authenticator, has_tls=credentials is not None)
+        self._watch: asyncio.Task[None] | None = None
+        self._calls = calls
+        self._limits = CallLimits(max_message_bytes, max_concurrent_calls)
+        self._max_connections = max_connections
+        self._budget = MemoryBudget(0) if budget is None else budget
+        self._reflection = reflection
+        self._services = tuple(service.full_name for service in services())
+        self._health = Health(self._services)
+        self._server: aio.Server | None = None
+
+    async def start(self) -> int:
+        """Listen; the port. Raises OSError where the address is taken or is no address of this machine."""
+        server = aio.server(
+            interceptors=(CallInterceptor(self.counts, self._limits, admit=self._admit, budget=self._budget),),
+            options=server_options(
+                self._limits.message_bytes, self._max_connections, has_memory_limit=self._budget.limit > 0
+            ),
+            maximum_concurrent_rpcs=BARE_FACTOR * self._limits.calls,
+        )
+        server.add_generic_rpc_handlers(tuple(self._handlers()))
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
+        if self._reflection:
+            names = (*self._services, HEALTH_SERVICE, grpc_reflection.SERVICE_NAME)
+            grpc_reflection.enable_server_reflection(names, server)
+        port = await self._listener.start(server)
+        self._server = server
+        self._watch = asyncio.create_task(self._calls.watch_callers(), name="callers-of-streams")
+        return port
+
+    def leave(self) -> None:
+        """Serve on, but answer health checks with NOT_SERVING: the node will stop. Idempotent."""
+        self._health.leave()
+
+    async def stop(self, grace_s: float | None) -> None:
+        """Take no more calls, let those under way end within `grace_s` seconds, then cut them. Idempotent.
+
+        Streams, which would not end by themselves, end with SHUTTING_DOWN.
+        """
+        server, self._server = self._server, None
+        if self._watch is not None:
+            self._watch.cancel()
+        self._health.end()
+        self._listener.close()
+        if server is not None:
+            self._calls.end_streams()
+            await server.stop(grace_s)
+
+    # -- what serves a call ------------------------------------------------------------------------------------------
+
+    async def _admit(self, name: str, context: Context) -> bool:
+        """Find out who calls, before anything of the request is read."""
+        if name not in self._calls.methods and name not in self._calls.streams:
+            return True  # health and reflection
+        client = await self._identification.client(context)
+        if not self._calls.admits(client.caller):
+            self._calls.check(name, None, client.caller)
+        _client.set(client)
+        return self._calls.trusts(name, client.caller)
+
+    def _handlers(self) -> list[grpc.GenericRpcHandler[Any, Any]]:
+        """Without serializers: a request stays bytes until it is read, and can be handed on as it came."""
+        by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
+        for method in self._calls.methods.values():
+            _, service, name = method.name.split("/")
+            by_service.setdefault(service, {})[name] = grpc.unary_unary_rpc_method_handler(self._behaviour(method))
+        for stream in self._calls.streams.values():
+            _, service, name = stream.name.split("/")
+            behaviour = self._streaming(stream)
+            by_service.setdefault(service, {})[name] = grpc.stream_stream_rpc_method_handler(behaviour)
+        return [grpc.method_handlers_generic_handler(service, handlers) for service, handlers in by_service.items()]
+
+    def _behaviour(self, method: Method) -> Behaviour:
+        serve, budget = self._within_quotas(method), self._budget
+        if not budget.limit or method.name.startswith(FREE):
+            return serve
+        expected = ANSWER_BYTES if method.name in FETCHING else 0
+
+        async def call(request: bytes, context: Context) -> bytes:
+            size = len(request)
+            budget.check(size + expected)
+            budget.take(size)
+            try:
+                response = await serve(request, context)
+            finally:
+                budget.give(size)
+            answer = len(response)
+            budget.take(answer)
+            # gRPC holds the answer until the client has taken it, however long that takes.
+            context.add_done_callback(cast(Any, lambda _: budget.give(answer)))
+            return response
+
+        return call
+
+    def _within_quotas(self, method: Method) -> Callable[[bytes, Context], Awaitable[bytes]]:
+        calls, identification = self._calls, self._identification
+        # Of the methods that wait for records only those that may be repeated: messages of a queue are leased by then.
+        may_wait = method.entry.reads and method.name in FETCHING
+
+        async def call(request: bytes, context: Context) -> bytes:
+            remaining_s = context.time_remaining()
+            remaining_ms = None if remaining_s is None else remaining_s * 1000
+            quotas, client = calls.quotas, _client.get()
+            if quotas.active:
+                quotas.admit(client.quota, method.name, len(request))
+            response = await calls.serve(method.name, request, remaining_ms, client.caller)
+            if may_wait and client.authorization:
+                await identification.check(client)  # the user may have been deleted meanwhile
+            if quotas.active:
+                quotas.answered(client.quota, method.name, len(response))
+            return response
+
+        return call
+
+    def _streaming(self, method: StreamMethod) -> Behaviour:
+        calls, budget, identification = self._calls, self._budget, self._identification
+
+        async def call(requests: AsyncIterator[bytes], context: Context) -> None:
+            client = _client.get()
+            # Quotas may be set while the stream is open.
+            quotas, payer = calls.quotas, client.quota
+
+            async def send(response: bytes) -> None:
+                await context.write(response)
+                if quotas.active:
+                    quotas.answered(payer, method.name, len(response))
+                    await quotas.until_paid(payer, method.name)
+
+            if not method.entry.refuses:
+                requests = quotas.paced(requests, payer, method.name)
+            allowance = Allowance(quotas, budget, payer, method.name)
+            try:
+                await calls.serve_stream(
+                    method.name, requests, send, allowance, client.caller, client.address,
+                    partial(identification.check, client),
+                )  # fmt: skip
+            finally:
+                allowance.end()
+
+        return call

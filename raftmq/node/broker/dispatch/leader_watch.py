@@ -1,0 +1,44 @@
+"""Ends the wait for a leader that hangs, once another one is elected. For ports whose clients do not know of leaders,
+and so cannot turn to the next one by themselves."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable
+from typing import TypeVar
+
+from raftmq.common.ids import GroupId, NodeId, Term
+from raftmq.errors import Outcome, Unavailable
+from raftmq.node.replica.local_partitions import LocalPartitions
+
+T = TypeVar("T")
+FORMER_LEADER_S = 0.5
+"""How long a leader that was replaced may still take to answer."""
+
+
+class LeaderWatch:
+    def __init__(self, host: LocalPartitions) -> None:
+        self._host = host
+        self._waiting: dict[asyncio.Timeout, tuple[GroupId, tuple[NodeId, Term] | None]] = {}
+
+    async def unless_replaced(self, group: GroupId, answer: Awaitable[T]) -> T:
+        """`answer`, which the leader of `group` gives. Raises Unavailable, with an unknown outcome."""
+        try:
+            async with asyncio.timeout(None) as waiting:
+                self._waiting[waiting] = group, self._host.leader_of(group)
+                try:
+                    return await answer
+                finally:
+                    self._waiting.pop(waiting, None)
+        except TimeoutError:
+            raise Unavailable("the leader was replaced before it answered", outcome=Outcome.UNKNOWN) from None
+
+    def look(self) -> None:
+        """To be called whenever leaders may have changed."""
+        for waiting, (group, asked) in list(self._waiting.items()):
+            leader = self._host.leader_of(group)
+            if asked is None:
+                self._waiting[waiting] = group, leader
+            elif leader is not None and leader[0] != asked[0]:
+                del self._waiting[waiting]
+                waiting.reschedule(asyncio.get_running_loop().time() + FORMER_LEADER_S)

@@ -1,0 +1,146 @@
+"""What streams have in common: messages in, messages out, credit, and an end from either side.
+
+A stream's handler is one task that sends; a second one reads, because a client may send at any moment. What the reader
+finds wrong, and the node's own end, reach the handler through ``Stream.end``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from raftmq.common.auth.callers import Caller
+from raftmq.core.records.wire import parse_request
+from raftmq.node.broker.dispatch.methods import StreamMethod
+from raftmq.node.broker.security.quotas import Allowance
+
+T = TypeVar("T")
+Send = Callable[[bytes], Awaitable[None]]
+"""Writes one serialised response. Returns when gRPC has taken it, which it does not while the client reads nothing."""
+
+
+CheckCaller = Callable[[], Awaitable[object]]
+"""Whether the caller is still known by what it has shown. Raises Unauthenticated."""
+
+
+async def _no_check() -> None:
+    """For a caller that is known by its connection."""
+
+
+class Stream:
+    """One stream of a client."""
+
+    def __init__(
+        self,
+        method: StreamMethod,
+        requests: AsyncIterator[bytes],
+        send: Send,
+        allowance: Allowance,
+        caller: Caller,
+        address: str = "",
+        check_caller: CheckCaller = _no_check,
+    ) -> None:
+        """`address`: where the client is, without its port."""
+        self.name = method.name
+        self.caller = caller
+        self.address = address
+        self.check_caller = check_caller
+        self.allowance = allowance
+        self._request_class = method.request_class
+        self._requests = requests
+        self._send = send
+        self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    async def requests(self) -> AsyncIterator[Any]:
+        """What the client says, until it closes its side. For one reader. Raises as ``parse`` does."""
+        async for data in self._requests:
+            request = parse_request(self._request_class, data)
+            del data
+            yield request
+            del request  # the next one may be a long time in coming
+
+    async def send(self, response: Message) -> None:
+        await self._send(response.SerializeToString())
+
+    def end(self, error: Exception) -> None:
+        """Let the handler end the stream with `error`, unless it ends with another one already."""
+        if not self._ended.done():
+            self._ended.set_exception(error)
+
+    async def unless_ended(self, work: Coroutine[Any, Any, T]) -> T:
+        """The result of `work`, or what the stream was ended with meanwhile; `work` is cancelled then."""
+        task = asyncio.ensure_future(work)
+        try:
+            either: set[asyncio.Future[Any]] = {task, self._ended}
+            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
+            if not task.done():
+                self._ended.result()
+            return task.result()
+        finally:
+            if not task.done():
+                task.cancel()
+                await asyncio.wait({task})
+
+    def close(self) -> None:
+        """The handler is done."""
+        if self._ended.done():
+            self._ended.exception()  # retrieved, whether the handler raised it or not
+        else:
+            self._ended.cancel()
+
+
+CREDIT_MAX = 2**63 - 1
+
+
+class Credit:
+    """So many items and so many bytes, each granted additively. A kind that was never granted is no limit; without
+    either, the client takes nothing. What exhausts a balance is sent whole, so each may fall below zero, once."""
+
+    def __init__(self) -> None:
+        self._items: int | None = None
+        self._bytes: int | None = None
+        self._closed = False
+        self._changed = asyncio.Event()
+
+    @property
+    def items(self) -> int:
+        """How many may be sent now."""
+        return CREDIT_MAX if self._items is None else self._items
+
+    @property
+    def bytes(self) -> int:
+        return CREDIT_MAX if self._bytes is None else self._bytes
+
+    @property
+    def is_positive(self) -> bool:
+        is_granted = self._items is not None or self._bytes is not None
+        return is_granted and self.items > 0 and self.bytes > 0
+
+    def grant(self, items: int, size: int) -> None:
+        if items:
+            self._items = min((self._items or 0) + items, CREDIT_MAX)
+        if size:
+            self._bytes = min((self._bytes or 0) + size, CREDIT_MAX)
+        self._changed.set()
+
+    def spend(self, items: int, size: int) -> None:
+        if self._items is not None:
+            self._items -= items
+        if self._bytes is not None:
+            self._bytes -= size
+
+    def close(self) -> None:
+        """There will be no more."""
+        self._closed = True
+        self._changed.set()
+
+    async def positive(self) -> bool:
+        """Wait until something may be sent; False where nothing ever will."""
+        while not self.is_positive:
+            if self._closed:
+                return False
+            self._changed.clear()
+            await self._changed.wait()
+        return True

@@ -1,0 +1,433 @@
+"""The service Exchanges: exchanges and bindings, and Publish, which appends one request to every topic that fits.
+
+Exchanges are changed by the controller's leader, and read from any node's metadata. Publish sends each topic a Produce
+of its own through this node's table of methods, so that it is routed, forwarded, retried and deduplicated like any
+other. They run side by side and end by themselves: what one topic refuses changes nothing about the others, and the
+response has a result for each."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import TypeVar
+
+from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.rules import Resource
+from raftmq.common.ids import CONTROLLER_GROUP
+from raftmq.core.exchanges import Route, Router, Step
+from raftmq.core.metadata import exchanges as decisions
+from raftmq.core.metadata.exchanges import SNS, Binding, BindingHeader, ExchangeKind, ExchangeRecord, check_routing_key
+from raftmq.core.metadata.features import AMQP, SQS
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.records.batch import (
+    HEADER_NAME_BYTES_MAX,
+    HEADER_VALUE_BYTES_MAX,
+    RECORD_HEADERS_MAX,
+    check_batch,
+    check_message_id,
+    check_records,
+    partition_for_key,
+)
+from raftmq.errors import (
+    InvalidArgument,
+    MessageTooLarge,
+    NotReady,
+    Outcome,
+    PreconditionFailed,
+    UnknownExchange,
+    Unroutable,
+)
+from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, UNKNOWN_NAME_WAIT_MS, CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fields import duration_ms, expect_named
+from raftmq.node.broker.dispatch.methods import MethodHandler, by_controller
+from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, PRODUCE, TIMEOUT_MAX_MS
+from raftmq.node.broker.view import MetadataView, RoundRobin
+from raftmq.node.controller.decisions import Decide
+from raftmq.node.net.fairness import in_turn
+from raftmq.node.net.interceptor import told
+from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
+
+PUBLISH = "/raftmq.v1.Exchanges/Publish"
+
+TOPICS_MAX = 1_000
+"""Most topics that one publish reaches."""
+RECORDS_MAX = 100_000
+"""Most records that one publish appends, over all topics: each is looked at once a topic."""
+BYTES_MAX = 64 * 1024 * 1024
+"""Most bytes that one publish appends, over all topics."""
+VERSION_WAIT_MS = 2_000
+"""How long a version of the metadata is waited for that others know already."""
+MARGIN_MS = 40
+"""The topics' calls end so much before the whole: what they know at their deadline still has to reach the caller."""
+COUNTED_MAX = 200
+OTHERS = "(others)"
+"""Stands for the exchanges beyond the first COUNTED_MAX that were published to; none can have this name."""
+
+
+@dataclass(slots=True)
+class ExchangeCounts:
+    """What was published to one exchange through this node."""
+
+    published: int = 0
+    """Calls that were routed."""
+    unroutable: int = 0
+    """Of these, those that reached no topic."""
+    appended: int = 0
+    """Topics that took the records, over all calls."""
+    refused: int = 0
+    """Topics that did not, or not all of them."""
+
+
+class RoutingCounts:
+    """By exchange. The number of series is bounded, whatever exchanges come and go."""
+
+    def __init__(self) -> None:
+        self._counts: dict[str, ExchangeCounts] = {}
+
+    def of(self, exchange: str) -> ExchangeCounts:
+        """To be counted up."""
+        if exchange not in self._counts and len(self._counts) >= COUNTED_MAX:
+            exchange = OTHERS
+        return self._counts.setdefault(exchange, ExchangeCounts())
+
+    def snapshot(self) -> dict[str, ExchangeCounts]:
+        return dict(sorted(self._counts.items()))
+
+
+class PublishMethod:
+    """The method Publish, and what it has in common with TraceRoute."""
+
+    def __init__(self, view: MetadataView, calls: CallDispatcher, counts: RoutingCounts) -> None:
+        self._view = view
+        self._calls = calls
+        self._counts = counts
+        self._router = Router({})
+        self._turns = RoundRobin(view.host)
+        """Of batches without key and message id."""
+
+    async def publish(
+        self, request: exchanges_pb2.PublishRequest, context: CallContext
+    ) -> exchanges_pb2.PublishResponse:
+        _check(request)
+        context = context.narrowed(duration_ms(request, "timeout", CALL_MAX_MS, low=1, high=TIMEOUT_MAX_MS))
+        route, version = await self.route(request, context)
+        counts = self._counts.of(request.exchange)
+        counts.published += 1
+        counts.unroutable += not route.topics
+        if request.mandatory and not route.topics:
+            raise Unroutable(
+                f"no binding of exchange {request.exchange} fits the routing key and the headers, nor one of the "
+                "alternates on the way",
+                metadata={"metadata_version": str(version)},
+            )
+        _check_amount(request, len(route.topics))
+        # Not one of these outlives the call, and none of them raises.
+        inner = replace(context.narrowed(max(1, context.remaining_ms - MARGIN_MS)), caller=NODE)
+        results = await asyncio.gather(*(self._append(topic, request, inner) for topic in route.topics))
+        refused = sum(result.HasField("error") for result in results)
+        counts.refused += refused
+        counts.appended += len(results) - refused
+        return exchanges_pb2.PublishResponse(
+            header=self._view.controller_header(), results=results, metadata_version=version
+        )
+
+    async def route(
+        self, request: exchanges_pb2.PublishRequest | exchanges_pb2.TraceRouteRequest, context: CallContext
+    ) -> tuple[Route, int]:
+        """Where `request` goes, and the version of the metadata that says so. Raises UnknownExchange, NotReady,
+        and PreconditionFailed where it would come to a subscription that is for SNS's publishers alone."""
+        expect_named(request, exchange="exchange")
+        check_routing_key(request.routing_key, "routing_key")
+        _check_headers(request.headers)
+        # Bindings that were there before this process began must not be missing.
+        await self._view.until_replayed(context)
+        await self._until_version(request.min_metadata_version, context)
+        headers = [(header.name, header.value) for header in request.headers]
+        patience = self._calls.patience(context)
+        while True:
+            image = self._view.cluster.image
+            if image.exchanges is not self._router.exchanges:
+                self._router = Router(image.exchanges, self._router)
+            try:
+                route = self._router.route(request.exchange, request.routing_key, headers)
+            except UnknownExchange as error:
+                # It may have been declared through another node a moment ago.
+                if self._view.host.leads(CONTROLLER_GROUP):
+                    raise
+                await patience.wait_after(error, UNKNOWN_NAME_WAIT_MS)
+            else:
+                return route.unless_refused(), image.version
+
+    async def _until_version(self, version: int, context: CallContext) -> None:
+        patience = self._calls.patience(context)
+        while self._view.cluster.image.version < version:
+            known = self._view.cluster.image.version
+            error = NotReady(f"this node knows version {known} of the metadata so far", field="min_metadata_version")
+            await patience.wait_after(error, VERSION_WAIT_MS)
+
+    async def _append(
+        self, topic: str, request: exchanges_pb2.PublishRequest, context: CallContext
+    ) -> exchanges_pb2.TopicResult:
+        """What became of the records in one topic. Raises nothing."""
+        result = exchanges_pb2.TopicResult(topic=topic)
+        try:
+            produce = self._produce(topic, request)
+            answer: broker_pb2.ProduceResponse = await self._calls.call(PRODUCE, produce, context)
+        except Exception as error:  # noqa: BLE001  of one topic; the others have results of their own
+            result.error.CopyFrom(told(PUBLISH, error))
+            return result
+        if not answer.results:
+            partition = result.partitions.add(partition=answer.receipt.partition, high_watermark=answer.high_watermark)
+            partition.receipt.CopyFrom(answer.receipt)
+            return result
+        result.partitions.extend(answer.results)
+        refusal = next((result.error for result in answer.results if result.HasField("error")), None)
+        if refusal is not None:
+            result.error.CopyFrom(refusal)
+            result.error.detail.outcome = types_pb2.OUTCOME_UNKNOWN  # of the whole: other parts are there
+        return result
+
+    def _produce(self, topic: str, request: exchanges_pb2.PublishRequest) -> broker_pb2.ProduceRequest:
+        produce = broker_pb2.ProduceRequest(
+            topic=topic, records=request.records, acks=request.acks, message_id=request.message_id
+        )
+        if request.HasField("timeout"):
+            produce.timeout.CopyFrom(request.timeout)
+        if request.HasField("batch"):
+            produce.batch.CopyFrom(request.batch)
+            produce.partition = self._partition_of(self._view.topic(topic), request)
+        return produce
+
+    def _partition_of(self, topic: TopicRecord, request: exchanges_pb2.PublishRequest) -> int:
+        """Where a batch goes: by its key, by its id, or to the next in turn that has a leader."""
+        count = len(topic.partitions)
+        if request.HasField("partition_key"):
+            return partition_for_key(request.partition_key, count)
+        if request.batch.header.message_id:
+            return partition_for_key(request.batch.header.message_id.encode(), count)
+        return self._turns.next(topic)
+
+
+def _check(request: exchanges_pb2.PublishRequest) -> None:
+    """What can be wrong whatever the topics are: blamed as it was sent, and nothing is appended anywhere."""
+    if request.acks not in types_pb2.Acks.values():
+        raise InvalidArgument(f"acks {request.acks} is not known here", field="acks")
+    if request.HasField("batch"):
+        if request.records:
+            raise InvalidArgument("either a batch or plain records, not both", field="records")
+        if request.message_id:
+            raise InvalidArgument("a batch has its id in its header", field="message_id")
+        if request.batch.header.producer_id:
+            raise InvalidArgument(
+                "a producer's numbers are those of one partition: use a message id", field="batch.header.producer_id"
+            )
+        check_batch(request.batch, max_batch_bytes=BYTES_MAX)
+        return
+    if request.HasField("partition_key"):
+        raise InvalidArgument("is for a batch: records have keys of their own", field="partition_key")
+    if not 1 <= len(request.records) <= PLAIN_RECORDS_MAX:
+        raise InvalidArgument(f"1 to {PLAIN_RECORDS_MAX} records, or a batch", field="records")
+    check_records(request.records)
+    if request.message_id:
+        check_message_id(request.message_id, "message_id")
+
+
+def _check_amount(request: exchanges_pb2.PublishRequest, topics: int) -> None:
+    """One small request must not become the work of thousands."""
+    if topics > TOPICS_MAX:
+        raise PreconditionFailed(f"it would go to {topics} topics, at most {TOPICS_MAX}", field="exchange")
+    records = (request.batch.header.count or 1) if request.HasField("batch") else len(request.records)
+    if records * topics > RECORDS_MAX:
+        raise MessageTooLarge(
+            f"{records} records for {topics} topics each, at most {RECORDS_MAX} in all", field="records"
+        )
+    if request.ByteSize() * topics > BYTES_MAX:
+        raise MessageTooLarge(
+            f"{request.ByteSize()} bytes for {topics} topics each, at most {BYTES_MAX} in all", field="records"
+        )
+
+
+def _check_headers(headers: Sequence[types_pb2.Header]) -> None:
+    if len(headers) > RECORD_HEADERS_MAX:
+        raise InvalidArgument(f"{len(headers)} headers, at most {RECORD_HEADERS_MAX}", field="headers")
+    for position, header in enumerate(headers):
+        if not 1 <= len(header.name.encode()) <= HEADER_NAME_BYTES_MAX:
+            raise InvalidArgument(
+                f"a header's name has 1 to {HEADER_NAME_BYTES_MAX} bytes", field=f"headers[{position}].name"
+            )
+        if len(header.value) > HEADER_VALUE_BYTES_MAX:
+            raise InvalidArgument(
+                f"a header's value has at most {HEADER_VALUE_BYTES_MAX} bytes", field=f"headers[{position}].value"
+            )
+
+
+_ANY_OF = {
+    exchanges_pb2.HEADER_MATCH_UNSPECIFIED: False,
+    exchanges_pb2.HEADER_MATCH_ALL: False,
+    exchanges_pb2.HEADER_MATCH_ANY: True,
+}
+
+
+Changed = TypeVar(
+    "Changed", exchanges_pb2.DeclareExchangeResponse, exchanges_pb2.BindResponse, exchanges_pb2.UnbindResponse
+)
+
+
+class ExchangeService:
+    def __init__(self, view: MetadataView, publishing: PublishMethod, calls: CallDispatcher) -> None:
+        self._view = view
+        self._calls = calls
+        self._publishing = publishing
+
+    def entries(self) -> dict[str, MethodHandler]:
+        declare = self._view.understood(
+            by_controller(self.declare_exchange, name="exchange"),
+            SQS,
+            lambda request: request.HasField("replaced_label") or request.label.startswith(SNS),
+        )
+        bind = self._view.understood(
+            by_controller(self.bind, exchange="exchange"),
+            SQS,
+            lambda request: request.HasField("replaced") or request.binding.label.startswith(SNS),
+        )
+        return {
+            "Exchanges.DeclareExchange": self._view.understood(declare, AMQP, lambda request: request.label),
+            "Exchanges.DeleteExchange": by_controller(self.delete_exchange, name="exchange"),
+            "Exchanges.Bind": self._view.understood(bind, AMQP, lambda request: request.binding.label),
+            "Exchanges.Unbind": by_controller(self.unbind, exchange="exchange"),
+            "Exchanges.ListExchanges": MethodHandler(self.list_exchanges, reads=True),
+            "Exchanges.TraceRoute": MethodHandler(self.trace_route, reads=True),
+            "Exchanges.Publish": MethodHandler(self._publishing.publish, reads=False),
+        }
+
+    async def declare_exchange(
+        self, request: exchanges_pb2.DeclareExchangeRequest, context: CallContext
+    ) -> exchanges_pb2.DeclareExchangeResponse:
+        name, label = request.name, request.label
+        if request.HasField("replaced_label"):
+            decide = partial(decisions.relabel_exchange, name=name, before=request.replaced_label, label=label)
+        else:
+            wanted = decisions.ExchangeDeclared(name, _kind_of(request), request.alternate_exchange, label)
+            decide = partial(decisions.declare_exchange, wanted=wanted)
+        image = await self._decide(decide, context, validate_only=request.validate_only)
+        return self._changed(exchanges_pb2.DeclareExchangeResponse, image, request.name, brief=request.brief)
+
+    async def delete_exchange(
+        self, request: exchanges_pb2.DeleteExchangeRequest, context: CallContext
+    ) -> exchanges_pb2.DeleteExchangeResponse:
+        names = partial(self._calls.sees(context.caller), Resource.EXCHANGE)
+        image = await self._decide(
+            lambda image: decisions.delete_exchange(image, request.name, force=request.force, names=names), context
+        )
+        header = self._view.controller_header()
+        return exchanges_pb2.DeleteExchangeResponse(header=header, metadata_version=image.version)
+
+    async def bind(self, request: exchanges_pb2.BindRequest, context: CallContext) -> exchanges_pb2.BindResponse:
+        change = decisions.bind
+        if request.HasField("replaced"):
+            change = partial(decisions.rebind, before=_binding_of(request.replaced))
+        decide = partial(change, exchange=request.exchange, binding=_binding_of(request.binding))
+        image = await self._decide(decide, context, validate_only=request.validate_only)
+        return self._changed(exchanges_pb2.BindResponse, image, request.exchange, brief=request.brief)
+
+    async def unbind(self, request: exchanges_pb2.UnbindRequest, context: CallContext) -> exchanges_pb2.UnbindResponse:
+        binding = _binding_of(request.binding)
+        image = await self._decide(lambda image: decisions.unbind(image, request.exchange, binding), context)
+        return self._changed(exchanges_pb2.UnbindResponse, image, request.exchange, brief=request.brief)
+
+    def _changed(self, response_class: type[Changed], image: MetadataImage, name: str, *, brief: bool) -> Changed:
+        """The response that shows the exchange as it is in `image`."""
+        exchange = image.exchanges.get(name)
+        if exchange is None:
+            raise UnknownExchange(f"exchange {name} was changed, and deleted at once", outcome=Outcome.APPLIED)
+        return response_class(
+            header=self._view.controller_header(), exchange=_info(exchange, brief=brief), metadata_version=image.version
+        )
+
+    async def list_exchanges(
+        self, request: exchanges_pb2.ListExchangesRequest, context: CallContext
+    ) -> exchanges_pb2.ListExchangesResponse:
+        await self._view.until_replayed(context)
+        image = self._view.cluster.image
+        names = {name for name in request.names if name in image.exchanges} if request.names else image.exchanges.keys()
+        header = self._view.controller_header()
+        response = exchanges_pb2.ListExchangesResponse(header=header, metadata_version=image.version)
+        async for name in in_turn(sorted(names)):
+            info = response.exchanges.add()
+            info.CopyFrom(_info(image.exchanges[name], brief=True))
+            async for binding in in_turn(() if request.brief else image.exchanges[name].bindings):
+                info.bindings.append(wire_binding(binding))
+        return response
+
+    async def trace_route(
+        self, request: exchanges_pb2.TraceRouteRequest, context: CallContext
+    ) -> exchanges_pb2.TraceRouteResponse:
+        route, version = await self._publishing.route(request, context)
+        return exchanges_pb2.TraceRouteResponse(
+            header=self._view.controller_header(),
+            topics=route.topics,
+            steps=_steps(route.steps),
+            metadata_version=version,
+        )
+
+    async def _decide(self, decide: Decide, context: CallContext, *, validate_only: bool = False) -> MetadataImage:
+        """The image with what was decided; `validate_only`: as it would be."""
+        if validate_only:
+            return self._view.cluster.preview(decide)
+        await self._view.decide(decide, context)
+        return self._view.cluster.image
+
+
+def _kind_of(request: exchanges_pb2.DeclareExchangeRequest) -> ExchangeKind:
+    try:
+        return ExchangeKind(request.kind)
+    except ValueError:
+        known = ", ".join(kind.name for kind in ExchangeKind)
+        raise InvalidArgument(f"is none of {known}", field="kind") from None
+
+
+def _binding_of(wire: exchanges_pb2.Binding) -> Binding:
+    any_of = _ANY_OF.get(wire.match)
+    if any_of is None:
+        raise InvalidArgument(f"match {wire.match} is not known here", field="binding.match")
+    headers = sorted(BindingHeader(header.name, header.value) for header in wire.headers)
+    return Binding(wire.topic, wire.exchange, wire.routing_key, tuple(headers), any_of, wire.label)
+
+
+def wire_binding(binding: Binding) -> exchanges_pb2.Binding:
+    wire = exchanges_pb2.Binding(
+        routing_key=binding.routing_key,
+        headers=[types_pb2.Header(name=name, value=value) for name, value in binding.headers],
+        label=binding.label,
+    )
+    if binding.topic:
+        wire.topic = binding.topic
+    else:
+        wire.exchange = binding.exchange
+    if binding.headers:
+        wire.match = exchanges_pb2.HEADER_MATCH_ANY if binding.any else exchanges_pb2.HEADER_MATCH_ALL
+    return wire
+
+
+def _info(exchange: ExchangeRecord, *, brief: bool = False) -> exchanges_pb2.ExchangeInfo:
+    return exchanges_pb2.ExchangeInfo(
+        name=exchange.name,
+        kind=exchanges_pb2.ExchangeKind.ValueType(exchange.kind),
+        alternate_exchange=exchange.alternate,
+        bindings=() if brief else [wire_binding(binding) for binding in exchange.bindings],
+        label=exchange.label,
+    )
+
+
+def _steps(steps: Iterable[Step]) -> list[exchanges_pb2.RouteStep]:
+    return [
+        exchanges_pb2.RouteStep(
+            exchange=step.exchange,
+            bindings=[wire_binding(binding) for binding in step.bindings],
+            alternate_exchange=step.alternate,
+        )
+        for step in steps
+    ]

@@ -1,0 +1,319 @@
+"""Fetch and Subscribe: batches from an offset on, as they lie in the log, or the plain records in them.
+
+Subscribe is Fetch in a loop, its answers pushed as far as the client has granted credit. Each fetch is routed like a
+client's own, so a subscription works on any node: one that does not lead the partition asks the leader, and asks the
+next one when leadership moves. With ``no_forward`` the stream ends then instead, and names the leader. It ends with its
+topic, too: offsets mean nothing in a new topic of the same name."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+
+from raftmq.common.auth.callers import Caller
+from raftmq.common.ids import Offset
+from raftmq.core.partition.transactions import is_marker
+from raftmq.core.records.batch import (
+    FLAG_CONTROL,
+    GAP_MAX,
+    gap_batch,
+    merge_header,
+    open_record_set,
+    open_records,
+    seal_batch,
+)
+from raftmq.errors import CorruptBatch, DataLoss, InvalidArgument, NoLeader, NotLeader, Outcome, RaftmqError
+from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, LEADER_WAIT_MS, CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fields import OFFSET_MAX, duration_ms
+from raftmq.node.broker.dispatch.methods import Responders, Target
+from raftmq.node.broker.dispatch.streams import Credit, Stream
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.interfaces import BatchRow
+from raftmq.node.replica.reading import Sight
+from raftmq.v1 import broker_pb2, types_pb2
+
+MAX_BYTES_DEFAULT = 1024 * 1024
+MAX_BYTES_MAX = 8 * 1024 * 1024
+MAX_WAIT_MAX_MS = 60_000
+MIN_OFFSET_WAIT_MS = 5_000
+AT_ONCE = 1_000
+"""Batches or records that are put into an answer before others have their turn: some milliseconds."""
+max_wait_ms = partial(duration_ms, field="max_wait", default=0, low=0, high=MAX_WAIT_MAX_MS)
+"""How long a request waits for records at most. Raises InvalidArgument."""
+_SIGHTS = {
+    types_pb2.ISOLATION_LEVEL_UNSPECIFIED: Sight.COMMITTED,
+    types_pb2.ISOLATION_LEVEL_READ_COMMITTED: Sight.COMMITTED,
+    types_pb2.ISOLATION_LEVEL_READ_UNCOMMITTED: Sight.ALL,
+}
+
+
+class FetchMethod:
+    def __init__(self, view: MetadataView) -> None:
+        self._view = view
+
+    def target(self, request: broker_pb2.FetchRequest) -> Target:
+        """Where `request` goes; all of it is checked."""
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
+        if not request.HasField("partition"):
+            raise InvalidArgument("is required", field="partition")
+        partition = self._view.partition(topic, request.partition)
+        if not request.HasField("offset"):
+            raise InvalidArgument("is required: any default could skip or repeat records", field="offset")
+        if request.offset > OFFSET_MAX:
+            raise InvalidArgument(f"{request.offset} is more than {OFFSET_MAX}", field="offset")
+        if request.min_offset > OFFSET_MAX:
+            raise InvalidArgument(f"{request.min_offset} is more than {OFFSET_MAX}", field="min_offset")
+        limits(request)
+        if request.isolation not in _SIGHTS:
+            raise InvalidArgument(f"isolation level {request.isolation} is not known here", field="isolation")
+        # The waits for records and for the least watermark come on top of the wait for a leader.
+        limit_ms = max_wait_ms(request) + LEADER_WAIT_MS
+        if request.min_offset:
+            limit_ms += max(max_wait_ms(request), MIN_OFFSET_WAIT_MS)
+        return Target(
+            partition.group, limit_ms, request.no_forward, any_replica=request.any_replica, topic_id=topic.topic_id
+        )
+
+    async def fetch(self, request: broker_pb2.FetchRequest, context: CallContext) -> broker_pb2.FetchResponse:
+        """Read as the leader, or from a replica that follows; `target` has passed."""
+        topic = self._view.topic(request.topic, topic_id=request.topic_id)
+        partition = self._view.partition(topic, request.partition)
+        (max_bytes, min_bytes), wait_ms = limits(request), max_wait_ms(request)
+        host, group, offset, least = (
+            self._view.host, partition.group, Offset(request.offset), Offset(request.min_offset)
+        )  # fmt: skip
+        sight = _SIGHTS[request.isolation]
+        if request.with_aborted and sight is Sight.COMMITTED:
+            sight = Sight.DECIDED
+        if request.any_replica and not host.leads(group):
+            fetched = await host.fetch_replica(
+                group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), least, sight
+            )
+        else:
+            if least:
+                await host.reached(group, least, context.within(max(wait_ms, MIN_OFFSET_WAIT_MS)))
+            fetched = await host.fetch(group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), sight)
+        batches, bounds = fetched.batches, fetched.bounds
+        if sight is Sight.ALL and not request.with_aborted:
+            batches = [batch for batch in batches if not is_marker(batch)]
+        response = broker_pb2.FetchResponse(
+            header=self._view.header(partition.group, bounds.term),
+            high_watermark=bounds.high_watermark,
+            last_stable_offset=bounds.last_stable_offset,
+            log_start_offset=bounds.log_start_offset,
+            next_offset=fetched.next_offset,
+        )
+        for one in fetched.aborted if request.with_aborted else ():
+            response.aborted.add(producer_id=one.producer_id, first_offset=one.first_offset)
+        if request.plain_records:
+            await unpack(response, batches, request.offset, max_bytes)
+            return response
+        tells_gaps, position = request.kafka_batches and not request.with_aborted, int(offset)
+        for number, row in enumerate(batches, 1):
+            if tells_gaps:
+                _add_gap(response, position, row.base_offset, bounds.term)
+            _add(response, row, kafka_batches=request.kafka_batches)
+            position = row.next_offset
+            await _breathe(number)
+        if tells_gaps:
+            _add_gap(response, position, fetched.next_offset, bounds.term)
+        return response
+
+
+async def _breathe(number: int) -> None:
+    """Let others have their turn after so many: small ones by the mebibyte would keep heartbeats waiting."""
+    if not number % AT_ONCE:
+        await asyncio.sleep(0)
+
+
+def _add(response: broker_pb2.FetchResponse, row: BatchRow, *, kafka_batches: bool) -> None:
+    """One batch, its bytes copied once, straight into the response. `kafka_batches`: the caller can read them."""
+    stored = response.batches.add(
+        base_offset=row.base_offset, leader_epoch=row.term, append_time_ms=row.wall_ms, records=row.payload
+    )
+    merge_header(row.header, into=stored.header)
+    if stored.header.codec == types_pb2.CODEC_KAFKA and not kafka_batches:
+        with suppress(CorruptBatch):  # what nobody can read is found out by the reader, as with other batches
+            _, raw = open_record_set(stored.header, row.payload)
+            batch = seal_batch(stored.header, raw)
+            stored.records = batch.records
+
+
+def _add_gap(response: broker_pb2.FetchResponse, position: int, until: int, term: int) -> None:
+    """What was left out between two offsets, if anything."""
+    while position < until:
+        size = min(until - position, GAP_MAX)
+        batch = gap_batch(size)
+        response.batches.add(base_offset=position, leader_epoch=term, header=batch.header, records=batch.records)
+        position += size
+
+
+async def unpack(response: broker_pb2.FetchResponse, batches: Sequence[BatchRow], offset: int, max_bytes: int) -> None:
+    """The records from `offset` on, one at least, as far as `max_bytes` reach, or up to a batch that is none: what its
+    producer has compressed is not looked at before. Raises DataLoss where that comes first, with what follows it."""
+    size = 0
+    for row in batches:
+        try:
+            records = open_records(types_pb2.BatchHeader.FromString(row.header), row.payload)
+        except CorruptBatch as error:
+            if response.records:
+                response.next_offset = row.base_offset
+                return
+            raise DataLoss(
+                f"the records from {row.base_offset} to {row.next_offset - 1} cannot be read: {error.message}",
+                outcome=Outcome.NOT_APPLIED,
+                metadata={"next_offset": str(row.next_offset)},
+            ) from None
+        for position, record in _placed(row, records, offset):
+            # With its offset and time, which are most of a small one: a million empty records may lie in 100 bytes.
+            size += response.records.add(offset=position, append_time_ms=row.wall_ms, record=record).ByteSize()
+            number = len(response.records)
+            if number > 1 and size > max_bytes:
+                del response.records[-1]
+                response.next_offset = position
+                return
+            await _breathe(number)
+
+
+def _placed(row: BatchRow, records: Sequence[types_pb2.Record], offset: int) -> Iterator[tuple[int, types_pb2.Record]]:
+    """The records of a batch from `offset` on, with their offsets."""
+    if not row.span:
+        for position in range(max(offset, row.base_offset), row.next_offset):
+            yield position, records[position - row.base_offset]
+        return
+    for record in records:
+        position = row.base_offset + record.offset_delta
+        record.ClearField("offset_delta")  # it says nothing without the batch
+        if position >= offset:
+            yield position, record
+
+
+def limits(request: broker_pb2.FetchRequest) -> tuple[int, int]:
+    """(most, least) bytes. Raises InvalidArgument."""
+    max_bytes = request.max_bytes or MAX_BYTES_DEFAULT
+    min_bytes = request.min_bytes or 1
+    if max_bytes > MAX_BYTES_MAX:
+        raise InvalidArgument(f"{max_bytes} is more than {MAX_BYTES_MAX}", field="max_bytes")
+    if min_bytes > max_bytes:
+        raise InvalidArgument(f"{min_bytes} is more than max_bytes, {max_bytes}", field="min_bytes")
+    return max_bytes, min_bytes
+
+
+FETCH = "/raftmq.v1.Broker/Fetch"
+POLL_MS = 30_000
+"""How long one fetch waits for records; the client notices nothing of the next one."""
+ANSWER_BYTES_MAX = 1024 * 1024
+"""Soft, as in Fetch: what is read, and held for this client, at once."""
+RECORD_BYTES = 1024
+"""What a record is taken to need before any has been sent."""
+HINT_WAIT_MS = 1_000
+"""How long a stream that must not be forwarded waits to learn who leads after this node."""
+
+
+async def subscribe(calls: CallDispatcher, stream: Stream) -> None:
+    """Serve one stream until it has an error, or the client has closed its side and used up its credit."""
+    requests = stream.requests()
+    first = await stream.unless_ended(anext(requests, None))
+    if first is None:
+        return
+    fetch = _first_fetch(first)
+    credit = Credit()
+    credit.grant(first.records, first.bytes)
+
+    async def follow() -> None:
+        try:
+            async for request in requests:
+                if request.HasField("subscription"):
+                    raise InvalidArgument("only the first message subscribes", field="subscription")
+                credit.grant(request.records, request.bytes)
+            credit.close()
+        except Exception as error:  # noqa: BLE001  whatever it is, the sender must not wait for ever
+            stream.end(error)
+
+    granting = asyncio.create_task(follow(), name="subscribe-credit")
+    record_bytes = RECORD_BYTES
+    calls.readers.came(fetch.topic)  # also while it has no credit
+    try:
+        while await stream.unless_ended(credit.positive()):
+            # Who grants a few records at a time must not cost a mebibyte each time. Hardly more is read in vain than
+            # was sent just before.
+            fetch.max_bytes = min(credit.bytes, credit.items * record_bytes, ANSWER_BYTES_MAX)
+            answer = await stream.unless_ended(_fetch(calls, fetch, stream.caller))
+            _within(credit, answer)
+            if answer.batches:
+                record_bytes = _mean_bytes(answer)
+                # The fields of a SubscribeResponse, under the same numbers: its bytes are the same.
+                await stream.send(answer)
+            fetch.offset = answer.next_offset
+    finally:
+        calls.readers.went(fetch.topic)
+        granting.cancel()
+        await asyncio.wait({granting})
+
+
+def _within(credit: Credit, answer: broker_pb2.FetchResponse) -> None:
+    """Pay for `answer`, and cut off what there is no credit for; its first batch is always let through."""
+    for position, batch in enumerate(answer.batches):
+        if batch.header.flags & FLAG_CONTROL:
+            continue  # nothing comes of it that the client could grant more for
+        if position and not credit.is_positive:
+            answer.next_offset = batch.base_offset
+            del answer.batches[position:]
+            return
+        credit.spend(batch.header.count, len(batch.records))
+
+
+def _mean_bytes(answer: broker_pb2.FetchResponse) -> int:
+    """What one of its records needs, a share of its batch's header included."""
+    size = sum(batch.ByteSize() for batch in answer.batches)
+    return -(-size // sum(batch.header.count for batch in answer.batches))
+
+
+def _first_fetch(request: broker_pb2.SubscribeRequest) -> broker_pb2.FetchRequest:
+    """Raises InvalidArgument where `request` subscribes to nothing. The rest is checked as in Fetch."""
+    if not request.HasField("subscription"):
+        raise InvalidArgument("is required in the first message", field="subscription")
+    wanted = request.subscription
+    fetch = broker_pb2.FetchRequest(
+        topic=wanted.topic,
+        partition=wanted.partition if wanted.HasField("partition") else None,
+        offset=wanted.offset if wanted.HasField("offset") else None,
+        isolation=wanted.isolation,
+        no_forward=wanted.no_forward,
+        kafka_batches=wanted.kafka_batches,
+        any_replica=wanted.any_replica,
+    )
+    fetch.max_wait.FromMilliseconds(POLL_MS)
+    return fetch
+
+
+async def _fetch(calls: CallDispatcher, request: broker_pb2.FetchRequest, caller: Caller) -> broker_pb2.FetchResponse:
+    context = CallContext.starting(CALL_MAX_MS, caller)
+    try:
+        target = await calls.target(FETCH, request, context)
+        assert isinstance(target, Target), "one partition is read"
+        request.topic_id = target.topic_id
+        return await _fetch_routed(calls, request, target, context)
+    except RaftmqError as error:
+        if error.field:
+            error.field = f"subscription.{error.field.removesuffix('_id')}"  # it names no id
+        raise
+
+
+async def _fetch_routed(
+    calls: CallDispatcher, request: broker_pb2.FetchRequest, target: Responders, context: CallContext
+) -> broker_pb2.FetchResponse:
+    """One routed fetch. Where it must not be forwarded and leadership is lost, the error names the next leader."""
+    patience = calls.patience(context)
+    while True:
+        try:
+            answer: broker_pb2.FetchResponse = await calls.answer(FETCH, request, target, context)
+        except (NotLeader, NoLeader) as error:
+            if not request.no_forward or "leader_node" in error.metadata:
+                raise
+            await patience.wait_after(error, HINT_WAIT_MS)
+        else:
+            return answer

@@ -1,0 +1,401 @@
+"""The service Groups as operators use it: what a consumer group reads, its lag, and setting it back."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from raftmq.common.auth.callers import NODE
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import GroupId
+from raftmq.common.timers import next_turn
+from raftmq.core.consumer_groups.commands import DeleteGroup, DeleteOffsets, SetOffsets, classic_to_proto
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.core.consumer_groups.types import Member, Position, TopicPartition
+from raftmq.core.metadata.features import OFFSETS_LEFT
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.errors import GroupNotEmpty, InvalidArgument, MessageTooLarge, RaftmqError
+from raftmq.node.broker import groups
+from raftmq.node.broker.broker_service import LIST_OFFSETS
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fan_out import Answers
+from raftmq.node.broker.dispatch.fields import OFFSET_MAX, timestamp_ms
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest, Target
+from raftmq.node.broker.groups import LIMIT_MS, GroupService, group_name, partitions_of
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.coordinator.coordinator import Coordinator
+from raftmq.node.interfaces import Clock
+from raftmq.v1 import broker_pb2, groups_pb2
+
+ASK_WITHIN_MS = 3_000
+
+
+@frozen
+class Lag:
+    """Of one partition."""
+
+    high_watermark: int
+    records: int
+    """From the committed offset, or the start of the log if that is later or nothing was committed, to the end."""
+    age_ms: int
+    """Since the first of them was appended; 0 where there is none."""
+
+
+def group_partitions(group: ConsumerGroup, topics: Mapping[int, TopicRecord]) -> list[TopicPartition]:
+    """Those that the group's members read, and those with committed offsets, as far as they exist."""
+    read = {key for topic in group.facts.values() for key in topic.every()}
+    return sorted(key for key in read | group.offsets.keys() if key.topic_id in topics)
+
+
+def has_left(group: ConsumerGroup, topic: TopicRecord) -> bool:
+    """Whether the group's members read other topics by now: it is not behind in this one, whatever it has committed."""
+    return group.size > 0 and not group.reads(topic.topic_id, topic.name)
+
+
+def topics_by_id(image: MetadataImage) -> dict[int, TopicRecord]:
+    return {topic.topic_id: topic for topic in image.topics.values()}
+
+
+async def _offsets(
+    calls: CallDispatcher,
+    positions: Mapping[TopicPartition, int],
+    topics: Mapping[int, TopicRecord],
+    context: CallContext,
+) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
+    """The bounds of partitions, and when the record at a position in each was appended. Without the partitions whose
+    leaders do not answer."""
+    # The call may have come its one hop to this coordinator. What it asks now are calls of its own.
+    own = replace(context.narrowed(ASK_WITHIN_MS), caller=NODE, forwarded=False)
+    requests: dict[int, broker_pb2.ListOffsetsRequest] = {}
+    for key, position in positions.items():
+        if key.topic_id not in requests:
+            requests[key.topic_id] = broker_pb2.ListOffsetsRequest(
+                topic=topics[key.topic_id].name, topic_id=key.topic_id, as_far_as_known=True
+            )
+        requests[key.topic_id].partitions.append(key.partition)
+        requests[key.topic_id].positions.append(position)
+
+    def merge(
+        answers: Answers[SubRequest, broker_pb2.ListOffsetsResponse],
+    ) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
+        return {
+            TopicPartition(part.request.topic_id, offsets.partition): offsets
+            for part, answer in answers
+            if not isinstance(answer, RaftmqError)  # deleted meanwhile
+            for offsets in answer.partitions
+        }
+
+    plan = FanOut([SubRequest(request) for request in requests.values()], merge, ASK_WITHIN_MS)
+    found: dict[TopicPartition, broker_pb2.PartitionOffsets] = await calls.fan_out(LIST_OFFSETS, plan, own)
+    return found
+
+
+def _committed(group: ConsumerGroup, key: TopicPartition) -> int:
+    return group.offsets[key].position.offset if key in group.offsets else 0
+
+
+def _appended_ms(offsets: broker_pb2.PartitionOffsets) -> int | None:
+    """When the record was appended that was asked about. None: there is none yet."""
+    return offsets.position_appended_at.ToMilliseconds() if offsets.HasField("position_appended_at") else None
+
+
+def _lag(offsets: broker_pb2.PartitionOffsets, committed: int, appended_ms: int | None, now_ms: int) -> Lag:
+    records = max(0, offsets.high_watermark - max(committed, offsets.log_start_offset))
+    return Lag(offsets.high_watermark, records, 0 if appended_ms is None else max(0, now_ms - appended_ms))
+
+
+async def lags(
+    calls: CallDispatcher,
+    group: ConsumerGroup,
+    wanted: Iterable[TopicPartition],
+    topics: Mapping[int, TopicRecord],
+    now_ms: int,
+    context: CallContext,
+) -> dict[TopicPartition, Lag]:
+    """Without the partitions whose leaders do not answer."""
+    committed = {key: _committed(group, key) for key in wanted}
+    found = await _offsets(calls, committed, topics, context)
+    return {key: _lag(offsets, committed[key], _appended_ms(offsets), now_ms) for key, offsets in found.items()}
+
+
+INTERVAL_S = 5.0
+LAG_LIMIT_MS = 5_000
+SERIES_MAX = 1_000
+"""Partitions, over all groups of a node, that have metrics: the first by name of the group."""
+
+
+class LagWatch:
+    """``run`` until cancelled. Each look asks once for the end of every partition, however many groups read it. When a
+    record was appended is asked once, for as long as a group stands before it: groups that rest cost no call."""
+
+    def __init__(
+        self, coordinator: Coordinator, calls: CallDispatcher, image: Callable[[], MetadataImage], clock: Clock
+    ) -> None:
+        self.known: list[tuple[str, str, int, Lag]] = []
+        """(group, topic, partition, lag), as of the last look; at most `SERIES_MAX`."""
+        self._coordinator = coordinator
+        self._calls = calls
+        self._image = image
+        self._clock = clock
+        self._appended_ms: dict[tuple[TopicPartition, int], int] = {}
+        """By partition and offset: of the first records that groups had yet to read, at the last look."""
+
+    async def run(self) -> None:
+        while True:
+            await next_turn(INTERVAL_S)
+            await self.look()
+
+    async def look(self) -> None:
+        """Once."""
+        groups = self._coordinator.led_groups()
+        topics = topics_by_id(self._image()) if groups else {}
+        readers = self._readers(groups, topics)
+        ends = await self._ask({key: OFFSET_MAX for _, committed in readers for key in committed}, topics)
+        found: list[tuple[str, str, int, Lag]] = []
+        before, self._appended_ms = self._appended_ms, {}
+        for name, committed in readers:
+            firsts = {key: max(offset, ends[key].log_start_offset) for key, offset in committed.items() if key in ends}
+            behind = {key: first for key, first in firsts.items() if first < ends[key].high_watermark}
+            unknown = {key: first for key, first in behind.items() if (key, first) not in before}
+            for key, offsets in (await self._ask(unknown, topics)).items():
+                if (appended_ms := _appended_ms(offsets)) is not None:
+                    before[key, unknown[key]] = appended_ms
+            self._appended_ms.update((place, before[place]) for place in behind.items() if place in before)
+            now_ms = self._clock.wall_ms()
+            found += [
+                (
+                    name,
+                    topics[key.topic_id].name,
+                    key.partition,
+                    _lag(ends[key], first, before.get((key, first)), now_ms),
+                )
+                for key, first in firsts.items()
+            ]
+        self.known = found
+
+    @staticmethod
+    def _readers(
+        groups: Iterable[ConsumerGroup], topics: Mapping[int, TopicRecord]
+    ) -> list[tuple[str, dict[TopicPartition, int]]]:
+        """The groups' names, and their committed offsets in the partitions that have metrics."""
+        readers, left = [], SERIES_MAX
+        for group in groups:
+            if not left:
+                break
+            wanted = [key for key in group_partitions(group, topics) if not has_left(group, topics[key.topic_id])][
+                :left
+            ]
+            readers.append((group.name, {key: _committed(group, key) for key in wanted}))
+            left -= len(wanted)
+        return readers
+
+    async def _ask(
+        self, positions: Mapping[TopicPartition, int], topics: Mapping[int, TopicRecord]
+    ) -> dict[TopicPartition, broker_pb2.PartitionOffsets]:
+        """Waits for no leader: that would delay the metrics of all groups."""
+        if not positions:
+            return {}
+        return await _offsets(self._calls, positions, topics, CallContext.starting(LAG_LIMIT_MS, NODE, patient=False))
+
+
+class GroupAdminService:
+    """The methods of ``raftmq.v1.Groups`` that are not for members."""
+
+    def __init__(
+        self,
+        view: MetadataView,
+        calls: CallDispatcher,
+        groups: GroupService,
+        coordinator: Coordinator,
+        clock: Clock,
+    ) -> None:
+        self._view = view
+        self._groups = groups
+        self._coordinator = coordinator
+        self._calls = calls
+        self._clock = clock
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Groups.DescribeConsumerGroup": MethodHandler(self.describe_group, reads=True, target=self._known_target),
+            "Groups.ResetOffsets": MethodHandler(self.reset_offsets, reads=False, target=self._reset_target),
+            "Groups.DeleteOffsets": MethodHandler(self.delete_offsets, reads=False, target=self._delete_target),
+            "Groups.DeleteConsumerGroup": MethodHandler(self.delete_group, reads=False, target=self._known_target),
+        }
+
+    def _known_target(
+        self, request: groups_pb2.DescribeConsumerGroupRequest | groups_pb2.DeleteConsumerGroupRequest
+    ) -> Target:
+        return Target(self._groups.coordinator_of(group_name(request.group), create=False), LIMIT_MS)
+
+    # -- DescribeConsumerGroup ------------------------------------------------------------------------------------
+
+    async def describe_group(
+        self, request: groups_pb2.DescribeConsumerGroupRequest, context: CallContext
+    ) -> groups_pb2.DescribeConsumerGroupResponse:
+        at = self._groups.coordinator_of(request.group, create=False)
+        await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        group = self._coordinator.group(at, request.group)
+        topics = topics_by_id(self._view.cluster.image)
+        response = groups_pb2.DescribeConsumerGroupResponse(
+            header=self._view.header(at),
+            group=group.name,
+            group_epoch=group.epoch,
+            assignor=group.assignor.value,  # type: ignore[arg-type]
+            members=[self._member(at, group, member) for _, member in sorted(group.members.items())]
+            or _classic_members(group),
+        )
+        wanted = group_partitions(group, topics)
+        known: dict[TopicPartition, Lag] = {}
+        if not request.without_lag:
+            known = await lags(self._calls, group, wanted, topics, self._clock.wall_ms(), context)
+        for key in sorted(wanted, key=lambda key: (topics[key.topic_id].name, key)):
+            response.partitions.append(_partition(group, key, topics[key.topic_id].name, known.get(key)))
+        return response
+
+    def _member(self, at: GroupId, group: ConsumerGroup, member: Member) -> groups_pb2.GroupMember:
+        names = self._groups.names()
+        described = groups_pb2.GroupMember(
+            member_id=member.member_id,
+            instance_id=member.instance_id,
+            client_id=member.client_id,
+            rack=member.rack,
+            topics=member.topics,
+            assigned=partitions_of(group.assigned(member.member_id), names),
+            revoking=partitions_of(group.revoking(member.member_id), names),
+        )
+        described.session_timeout.FromMilliseconds(member.session_timeout_ms)
+        described.last_heard.FromMilliseconds(self._coordinator.silence_ms(at, group.name, member.member_id))
+        return described
+
+    # -- ResetOffsets ----------------------------------------------------------------------------------------------
+
+    def _reset_target(self, request: groups_pb2.ResetOffsetsRequest) -> Target:
+        name = group_name(request.group)
+        _check_topic(request.topic)
+        if request.WhichOneof("to") is None:
+            raise InvalidArgument("is required: any default could skip or repeat records", field="to")
+        timestamp_ms(request, "appended_at")
+        groups.check_metadata(request.metadata, "metadata")
+        return Target(self._groups.coordinator_of(name, create=True), LIMIT_MS)
+
+    async def reset_offsets(
+        self, request: groups_pb2.ResetOffsetsRequest, context: CallContext
+    ) -> groups_pb2.ResetOffsetsResponse:
+        at = self._groups.coordinator_of(request.group, create=False)
+        machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        topic = self._view.topic(request.topic.topic, "topic.topic", request.topic.topic_id)
+        group = machine.groups.get(request.group) or ConsumerGroup(request.group)
+        group.expect_empty()
+        numbers = self._numbers(request.topic, topic)
+        if len(request.metadata.encode()) * len(numbers) > groups.COMMIT_BYTES_MAX:
+            raise MessageTooLarge(
+                f"for {len(numbers)} partitions it has more than {groups.COMMIT_BYTES_MAX} bytes in all",
+                field="metadata",
+            )
+        bounds = await self._bounds(request, topic, numbers, context)
+        response = groups_pb2.ResetOffsetsResponse(header=self._view.header(at))
+        positions: list[tuple[TopicPartition, Position]] = []
+        for bound in bounds:
+            key = TopicPartition(topic.topic_id, bound.partition)
+            known = group.offsets.get(key)
+            before = None if known is None else known.position.offset
+            after = _wanted(request, bound, before)
+            positions.append((key, Position(after, request.metadata)))
+            response.offsets.add(partition=bound.partition, before=before, after=after)
+        if not request.dry_run:
+            await self._coordinator.change(at, request.group, SetOffsets(tuple(positions)), context.within(LIMIT_MS))
+        return response
+
+    async def _bounds(
+        self, request: groups_pb2.ResetOffsetsRequest, topic: TopicRecord, numbers: Sequence[int], context: CallContext
+    ) -> list[broker_pb2.PartitionOffsets]:
+        asked = broker_pb2.ListOffsetsRequest(topic=topic.name, partitions=numbers)
+        if request.HasField("appended_at"):
+            asked.appended_at.CopyFrom(request.appended_at)
+        # The call may have come its one hop to this coordinator. What it asks now are calls of its own.
+        answer = await self._calls.call(LIST_OFFSETS, asked, replace(context, forwarded=False))
+        return list(answer.partitions)
+
+    def _numbers(self, wanted: groups_pb2.TopicPartitions, topic: TopicRecord) -> list[int]:
+        partitions = self._view.partitions(topic, wanted.partitions, "topic.partitions")
+        return [partition.partition for partition in partitions]
+
+    # -- deleting --------------------------------------------------------------------------------------------------
+
+    def _delete_target(self, request: groups_pb2.DeleteOffsetsRequest) -> Target:
+        name = group_name(request.group)
+        _check_topic(request.topic)
+        return Target(self._groups.coordinator_of(name, create=False), LIMIT_MS)
+
+    async def delete_offsets(
+        self, request: groups_pb2.DeleteOffsetsRequest, context: CallContext
+    ) -> groups_pb2.DeleteOffsetsResponse:
+        at = self._groups.coordinator_of(request.group, create=False)
+        topic = self._view.topic(request.topic.topic, "topic.topic", request.topic.topic_id)
+        keys = tuple(TopicPartition(topic.topic_id, number) for number in self._numbers(request.topic, topic))
+        machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        group, unread_in = machine.groups.get(request.group), 0
+        if group is not None and group.size and self._view.cluster.image.cluster_version >= OFFSETS_LEFT:
+            if group.reads(topic.topic_id, topic.name):
+                raise GroupNotEmpty(
+                    f"members of group {group.name} read topic {topic.name}: stop them first", field="group"
+                )
+            unread_in = group.generation
+        await self._coordinator.change(at, request.group, DeleteOffsets(keys, unread_in), context.within(LIMIT_MS))
+        return groups_pb2.DeleteOffsetsResponse(header=self._view.header(at))
+
+    async def delete_group(
+        self, request: groups_pb2.DeleteConsumerGroupRequest, context: CallContext
+    ) -> groups_pb2.DeleteConsumerGroupResponse:
+        at = self._groups.coordinator_of(request.group, create=False)
+        await self._coordinator.change(at, request.group, DeleteGroup(), context.within(LIMIT_MS))
+        return groups_pb2.DeleteConsumerGroupResponse(header=self._view.header(at))
+
+
+def _check_topic(wanted: groups_pb2.TopicPartitions) -> None:
+    if not wanted.topic:
+        raise InvalidArgument("names no topic", field="topic.topic")
+    if len(wanted.partitions) > groups.OFFSETS_MAX:
+        raise InvalidArgument(f"more than {groups.OFFSETS_MAX} of them", field="topic.partitions")
+
+
+def _wanted(request: groups_pb2.ResetOffsetsRequest, bounds: broker_pb2.PartitionOffsets, before: int | None) -> int:
+    """Where the partition is set to, within its bounds."""
+    match request.WhichOneof("to"):
+        case "earliest":
+            wanted = bounds.group_start_offset
+        case "latest":
+            wanted = bounds.high_watermark
+        case "offset":
+            wanted = request.offset
+        case "appended_at":
+            wanted = bounds.offset_appended_at
+        case _:
+            wanted = (bounds.group_start_offset if before is None else before) + request.shift
+    return max(bounds.group_start_offset, min(wanted, bounds.high_watermark))
+
+
+def _partition(group: ConsumerGroup, key: TopicPartition, topic: str, lag: Lag | None) -> groups_pb2.GroupPartition:
+    owner, committed = group.owners.get(key), group.offsets.get(key)
+    described = groups_pb2.GroupPartition(
+        topic=topic, partition=key.partition, member_id="" if owner is None else owner.member_id
+    )
+    if committed is not None:
+        described.committed_offset = committed.position.offset
+        described.metadata = committed.position.metadata
+        described.committed_at.FromMilliseconds(committed.wall_ms)
+    if lag is not None:
+        described.high_watermark, described.lag = lag.high_watermark, lag.records
+        described.lag_time.FromMilliseconds(lag.age_ms)
+    return described
+
+
+def _classic_members(group: ConsumerGroup) -> list[groups_pb2.GroupMember]:
+    """Those that speak Kafka's protocol. What each of them reads is between them."""
+    members = classic_to_proto(group.classic).members
+    return [
+        groups_pb2.GroupMember(member_id=member.member_id, instance_id=member.instance_id, client_id=member.client_id)
+        for member in sorted(members, key=lambda member: member.member_id)
+    ]

@@ -1,0 +1,460 @@
+"""The service Groups as members of consumer groups use it: heartbeats and committed offsets.
+
+Every call about a group goes to its coordinator, the leader of the Raft group that keeps the group's state."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from raftmq.common import grpc_status
+from raftmq.common.auth.rules import is_group_name
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, ProducerId
+from raftmq.core.consumer_groups.commands import Commit
+from raftmq.core.consumer_groups.types import Assignor, Member, Position, TopicPartition
+from raftmq.core.metadata.features import REWIND
+from raftmq.core.metadata.topics import GROUPS_TOPIC
+from raftmq.core.records.batch import partition_for_key
+from raftmq.errors import (
+    InvalidArgument,
+    MessageTooLarge,
+    NotReady,
+    RaftmqError,
+    StaleMember,
+    UnknownGroup,
+    UnknownMember,
+)
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.fan_out import Answers, complete, is_error
+from raftmq.node.broker.dispatch.fields import OFFSET_MAX, check_transaction, duration_ms, expect_at_most
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.coordinator.coordinator import Coordinator, MemberHeartbeat
+from raftmq.v1 import groups_pb2
+
+GROUP_NAMES = "has 1 to 249 characters that can be seen, or spaces, and no '*'"
+_NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}")
+_MEMBER_ID = re.compile(r"[a-zA-Z0-9._+/=-]{1,249}")
+_TEXT_MAX = 253
+TOPICS_MAX = 100
+"""That one member reads."""
+OFFSETS_MAX = 10_000
+METADATA_BYTES_MAX = 4_096
+COMMIT_BYTES_MAX = 512 * 1024
+SESSION_DEFAULT_MS, REBALANCE_DEFAULT_MS = 30_000, 60_000
+_TIMEOUT_MIN_MS, _TIMEOUT_MAX_MS = 1_000, 3_600_000
+WAIT_MAX_MS = 60_000
+
+
+def group_name(name: str) -> str:
+    """Raises InvalidArgument."""
+    if not name:
+        raise InvalidArgument("is required", field="group")
+    if not is_group_name(name):
+        raise InvalidArgument(GROUP_NAMES, field="group")
+    return name
+
+
+def _name(text: str, field: str) -> None:
+    """Of a topic, or an instance id."""
+    if not text:
+        raise InvalidArgument("is required", field=field)
+    if not _NAME.fullmatch(text):
+        raise InvalidArgument("has 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-'", field=field)
+
+
+def _member_id(text: str) -> None:
+    if not text:
+        raise InvalidArgument("is required", field="member_id")
+    if not _MEMBER_ID.fullmatch(text):
+        raise InvalidArgument("has 1 to 249 of a-z, A-Z, 0-9, '.', '_', '-', '+', '/' and '='", field="member_id")
+
+
+def _text(text: str, field: str) -> str:
+    if len(text) > _TEXT_MAX or not text.isprintable():
+        raise InvalidArgument(f"has at most {_TEXT_MAX} printable characters", field=field)
+    return text
+
+
+def check_heartbeat(request: groups_pb2.HeartbeatRequest) -> None:
+    """What any node can check. Raises InvalidArgument, naming the field."""
+    _member_id(request.member_id)
+    if request.instance_id:
+        _name(request.instance_id, "instance_id")
+    _text(request.client_id, "client_id")
+    _text(request.rack, "rack")
+    if len(request.topics) > TOPICS_MAX:
+        raise InvalidArgument(f"{len(request.topics)} topics, at most {TOPICS_MAX}", field="topics")
+    for position, topic in enumerate(request.topics):
+        _name(topic, f"topics[{position}]")
+    if request.assignor not in groups_pb2.Assignor.values():
+        raise InvalidArgument(f"assignor {request.assignor} is not known here", field="assignor")
+    if request.member_epoch == 0 and not request.leave and not request.topics:
+        raise InvalidArgument("is required at joining", field="topics")
+    if sum(len(topic.partitions) for topic in request.owned) > OFFSETS_MAX:
+        raise InvalidArgument(f"more than {OFFSETS_MAX} partitions", field="owned")
+    heartbeat_wait_ms(request)
+    _timeout_ms(request, "session_timeout", SESSION_DEFAULT_MS)
+    _timeout_ms(request, "rebalance_timeout", REBALANCE_DEFAULT_MS)
+
+
+def beat_of(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> MemberHeartbeat:
+    """`ids`: of the topics that there are, by name. What is owned of others counts for nothing: see
+    ``expect_known``."""
+    member = Member(
+        member_id=request.member_id,
+        topics=tuple(request.topics),
+        session_timeout_ms=_timeout_ms(request, "session_timeout", SESSION_DEFAULT_MS),
+        rebalance_timeout_ms=_timeout_ms(request, "rebalance_timeout", REBALANCE_DEFAULT_MS),
+        instance_id=request.instance_id,
+        client_id=request.client_id,
+        rack=request.rack,
+    )
+    owned = frozenset(
+        TopicPartition(topic.topic_id or ids[topic.topic], number)
+        for topic in request.owned
+        if topic.topic_id or topic.topic in ids
+        for number in topic.partitions
+    )
+    assignor = Assignor(request.assignor) if request.assignor else None
+    return MemberHeartbeat(member, request.member_epoch, assignor, owned, request.leave)
+
+
+def expect_known(request: groups_pb2.HeartbeatRequest, ids: Mapping[str, int]) -> None:
+    """To be asked while `ids` may lack topics that there are: what a member has of one that is not known must not be
+    taken for given up. Raises NotReady."""
+    for position, owned in enumerate(request.owned):
+        if not owned.topic_id and owned.topic not in ids:
+            raise NotReady(f"this node has yet to hear of topic {owned.topic}", field=f"owned[{position}].topic")
+
+
+def heartbeat_wait_ms(request: groups_pb2.HeartbeatRequest) -> int:
+    """How long the answer may be held back."""
+    return duration_ms(request, "max_wait", 0, low=0, high=WAIT_MAX_MS)
+
+
+def _timeout_ms(request: groups_pb2.HeartbeatRequest, field: str, default: int) -> int:
+    value = duration_ms(request, field, default, low=_TIMEOUT_MIN_MS, high=2**40)
+    if value > _TIMEOUT_MAX_MS:
+        raise InvalidArgument(f"{value} ms is more than {_TIMEOUT_MAX_MS} ms", field=field)
+    return value
+
+
+def check_commit(request: groups_pb2.CommitOffsetsRequest) -> None:
+    """What any node can check. Raises InvalidArgument or MessageTooLarge, naming the field."""
+    if request.member_id:
+        _member_id(request.member_id)
+    elif request.member_epoch:
+        raise InvalidArgument("means nothing without a member id", field="member_epoch")
+    if request.HasField("transaction"):
+        check_transaction(request.transaction)
+    if not request.offsets:
+        raise InvalidArgument("names no offset", field="offsets")
+    _check_offsets(request.offsets, "offsets")
+    if request.ByteSize() > COMMIT_BYTES_MAX:
+        raise MessageTooLarge(f"a commit has at most {COMMIT_BYTES_MAX} bytes", field="offsets")
+
+
+def check_poll(request: groups_pb2.PollRequest) -> None:
+    """Whose it is, and where to go on. Raises InvalidArgument, naming the field."""
+    group_name(request.group)
+    _member_id(request.member_id)
+    if not request.member_epoch:
+        raise InvalidArgument("is required: the member epoch that Heartbeat returned", field="member_epoch")
+    _check_offsets(request.positions, "positions")
+
+
+def _check_offsets(offsets: Sequence[groups_pb2.OffsetToCommit], field: str) -> None:
+    if len(offsets) > OFFSETS_MAX:
+        raise InvalidArgument(f"{len(offsets)} of them, at most {OFFSETS_MAX}", field=field)
+    for position, offset in enumerate(offsets):
+        expect_at_most(OFFSET_MAX, offset.offset, f"{field}[{position}].offset")
+        check_metadata(offset.metadata, f"{field}[{position}].metadata")
+
+
+def check_metadata(text: str, field: str) -> None:
+    """Of a committed offset. Raises InvalidArgument."""
+    if len(text.encode()) > METADATA_BYTES_MAX:
+        raise InvalidArgument(f"has at most {METADATA_BYTES_MAX} bytes", field=field)
+
+
+def positions_of(
+    request: groups_pb2.CommitOffsetsRequest, view: MetadataView
+) -> tuple[list[tuple[TopicPartition, Position]], list[groups_pb2.RefusedOffset]]:
+    """What is to be committed, and what cannot be because there is no such partition."""
+    wanted: list[tuple[TopicPartition, Position]] = []
+    refused: list[groups_pb2.RefusedOffset] = []
+    for position, offset in enumerate(request.offsets):
+        try:
+            topic = view.topic(offset.topic, f"offsets[{position}].topic", offset.topic_id)
+            view.partition(topic, offset.partition, f"offsets[{position}].partition")
+        except RaftmqError as error:
+            refused.append(refusal(offset.topic, offset.partition, error))
+        else:
+            key = TopicPartition(topic.topic_id, offset.partition)
+            wanted.append((key, Position(offset.offset, offset.metadata, offset.leader_epoch)))
+    return wanted, refused
+
+
+def refusal(topic: str, partition: int, error: RaftmqError) -> groups_pb2.RefusedOffset:
+    return groups_pb2.RefusedOffset(topic=topic, partition=partition, error=grpc_status.to_message(error))
+
+
+def partitions_of(keys: Iterable[TopicPartition], names: Mapping[int, str]) -> list[groups_pb2.TopicPartitions]:
+    """By topic, in order. What is of no known topic is left out."""
+    found: dict[int, groups_pb2.TopicPartitions] = {}
+    for key in sorted(keys):
+        if key.topic_id in names:
+            if key.topic_id not in found:
+                found[key.topic_id] = groups_pb2.TopicPartitions(topic=names[key.topic_id], topic_id=key.topic_id)
+            found[key.topic_id].partitions.append(key.partition)
+    return list(found.values())
+
+
+_Wanted = set[tuple[int, int | None]] | None
+"""Topics and partitions. A pair without a partition: all of the topic. None: everything."""
+
+
+def _is_among(key: TopicPartition, wanted: _Wanted) -> bool:
+    return wanted is None or key in wanted or (key.topic_id, None) in wanted
+
+
+LIMIT_MS = 10_000
+CREATE_WITHIN_MS = 10_000
+PENDING_INTERVAL_MS = 200
+"""How soon a member should call again that has yet to get something, if it does not wait for it."""
+INTERVAL_MAX_MS = 3_000
+DOUBT_RETRY_MS = 20
+"""When to ask again for offsets that a transaction is about to replace."""
+
+
+class GroupService:
+    """The methods of ``raftmq.v1.Groups`` that members call; see ``GroupAdminService`` for the others."""
+
+    def __init__(self, view: MetadataView, coordinator: Coordinator) -> None:
+        self._view = view
+        self._coordinator = coordinator
+        self._creating: asyncio.Task[None] | None = None
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Groups.Heartbeat": MethodHandler(self.heartbeat, reads=False, target=self._heartbeat_target),
+            "Groups.CommitOffsets": MethodHandler(self.commit_offsets, reads=False, target=self._commit_target),
+            "Groups.FetchOffsets": MethodHandler(self.fetch_offsets, reads=True, target=self._fetch_target),
+            "Groups.ListConsumerGroups": MethodHandler(self.list_groups, reads=True, target=self._list_target),
+        }
+
+    # -- who coordinates -------------------------------------------------------------------------------------------
+
+    def coordinator_of(self, name: str, *, create: bool) -> GroupId:
+        """The Raft group of a consumer group. Raises NotReady while that is being created (or not known here yet);
+        UnknownGroup where there are no groups at all, unless they are to be `create`-d: so for whoever calls itself a
+        member, too, who knows better than a node that lags behind."""
+        topic = self._view.cluster.image.topics.get(GROUPS_TOPIC)
+        if topic is not None:
+            return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
+        if create:
+            self._create()
+            raise NotReady("the first consumer group waits for its coordinators to be created")
+        if not self._view.cluster.is_current():
+            raise NotReady("this node has yet to learn from the controller which groups there are")
+        raise UnknownGroup(f"there is no group {name}", field="group")
+
+    def _create(self) -> None:
+        if self._creating is None or self._creating.done():
+            self._creating = asyncio.create_task(self._ensure(), name="create-groups-topic")
+
+    async def _ensure(self) -> None:
+        try:
+            await self._view.cluster.ensure_groups_topic(CREATE_WITHIN_MS)
+        except RaftmqError:
+            return  # calls that wait for the topic try again, and report the error in the end
+
+    def names(self) -> Mapping[int, str]:
+        """Of all topics, by id."""
+        return self._view.cluster.image.topic_names
+
+    # -- Heartbeat -------------------------------------------------------------------------------------------------
+
+    def _heartbeat_target(self, request: groups_pb2.HeartbeatRequest) -> Target:
+        name = group_name(request.group)
+        check_heartbeat(request)
+        return Target(self.coordinator_of(name, create=True), heartbeat_wait_ms(request) + LIMIT_MS)
+
+    async def heartbeat(
+        self, request: groups_pb2.HeartbeatRequest, context: CallContext
+    ) -> groups_pb2.HeartbeatResponse:
+        at = self.coordinator_of(request.group, create=True)
+        ids = self._ids(at, request)
+        if not self._view.cluster.is_current():
+            expect_known(request, ids)
+        beat = beat_of(request, ids)
+        wait_ms = min(heartbeat_wait_ms(request), max(0, context.remaining_ms - PENDING_INTERVAL_MS))
+        standing = await self._coordinator.heartbeat(at, request.group, beat, wait_ms, context.within(LIMIT_MS))
+        names = {key.topic_id: name for key in standing.assigned if (name := self.names().get(key.topic_id))}
+        names.update(standing.topics)
+        response = groups_pb2.HeartbeatResponse(
+            header=self._view.header(at),
+            member_epoch=standing.epoch,
+            assigned=partitions_of(standing.assigned, names),
+        )
+        interval_ms = min(standing.session_timeout_ms // 3, INTERVAL_MAX_MS)
+        response.heartbeat_interval.FromMilliseconds(interval_ms if standing.is_settled else PENDING_INTERVAL_MS)
+        response.session_timeout.FromMilliseconds(standing.session_timeout_ms)
+        return response
+
+    def _ids(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> dict[str, int]:
+        """Of the topics that the member owns partitions of, by name; those that the group knows first: this node's
+        metadata may be behind."""
+        topics = self._view.cluster.image.topics
+        ids = {owned.topic: topics[owned.topic].topic_id for owned in request.owned if owned.topic in topics}
+        group = self._coordinator.machine(at).groups.get(request.group)
+        return ids if group is None else ids | {topic.name: topic.topic_id for topic in group.facts.values()}
+
+    # -- offsets ---------------------------------------------------------------------------------------------------
+
+    def _commit_target(self, request: groups_pb2.CommitOffsetsRequest) -> Target:
+        name = group_name(request.group)
+        check_commit(request)
+        return Target(self.coordinator_of(name, create=True), LIMIT_MS)
+
+    async def commit_offsets(
+        self, request: groups_pb2.CommitOffsetsRequest, context: CallContext
+    ) -> groups_pb2.CommitOffsetsResponse:
+        at = self.coordinator_of(request.group, create=True)
+        wanted, refused = positions_of(request, self._view)
+        errors: list[RaftmqError | None] = []
+        if wanted:
+            errors = await self._commit(at, request, tuple(wanted), context)
+        names = self.names()
+        for (key, _), error in zip(wanted, errors, strict=True):
+            if error is not None:
+                refused.append(refusal(names.get(key.topic_id, ""), key.partition, error))
+        if len(refused) == len(request.offsets) and len({refusal_of.error.reason for refusal_of in refused}) == 1:
+            raise grpc_status.from_message(refused[0].error)
+        return groups_pb2.CommitOffsetsResponse(header=self._view.header(at), refused=refused)
+
+    async def _commit(
+        self,
+        at: GroupId,
+        request: groups_pb2.CommitOffsetsRequest,
+        wanted: tuple[tuple[TopicPartition, Position], ...],
+        context: CallContext,
+    ) -> list[RaftmqError | None]:
+        """What became of each offset."""
+        rewind = request.rewind and self._view.cluster.image.cluster_version >= REWIND
+        commit = Commit(request.member_id, request.member_epoch, wanted, rewind)
+        if not request.HasField("transaction"):
+            return await self._coordinator.change(at, request.group, commit, context.within(LIMIT_MS))
+
+        transaction = request.transaction
+
+        async def enlist() -> None:
+            await self._view.transactions.enlist(transaction, [], [request.group], context.within(LIMIT_MS))
+
+        producer_id, epoch = ProducerId(transaction.producer_id), transaction.producer_epoch
+        commit = replace(commit, producer_id=producer_id, producer_epoch=epoch)
+        timeout_ms = context.within(LIMIT_MS)
+        return await self._coordinator.commit_enlisted(at, request.group, commit, enlist, timeout_ms)
+
+    def _fetch_target(self, request: groups_pb2.FetchOffsetsRequest) -> Target:
+        name = group_name(request.group)
+        if sum(len(topic.partitions) for topic in request.topics) > OFFSETS_MAX:
+            raise InvalidArgument(f"more than {OFFSETS_MAX} partitions", field="topics")
+        return Target(self.coordinator_of(name, create=bool(request.member_id)), LIMIT_MS)
+
+    async def fetch_offsets(
+        self, request: groups_pb2.FetchOffsetsRequest, context: CallContext
+    ) -> groups_pb2.FetchOffsetsResponse:
+        at = self.coordinator_of(request.group, create=bool(request.member_id))
+        machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        group = machine.groups.get(request.group)
+        response = groups_pb2.FetchOffsetsResponse(header=self._view.header(at))
+        if group is None and request.member_id:
+            raise UnknownMember(f"group {request.group} has no members", field="member_id")
+        if group is None:
+            raise UnknownGroup(f"there is no group {request.group}", field="group")
+        if request.member_id:
+            group.member(request.member_id)
+            if request.member_epoch > group.epoch:
+                raise StaleMember(f"{request.member_epoch} is no epoch of the group yet", field="member_epoch")
+        names, wanted = self.names(), self._wanted(request)
+        if request.member_id:
+            assigned = group.assigned(request.member_id)
+            mine = [key for key in assigned if group.owners[key].since <= request.member_epoch]
+            response.assigned.extend(partitions_of(mine, names))
+        doubtful = [key for key in group.pending if _is_among(key, wanted)]
+        if doubtful and not request.despite_transactions:
+            raise NotReady(
+                f"a transaction is open that commits offsets of group {group.name}: they are told when it has ended",
+                retry_after_ms=DOUBT_RETRY_MS,
+            )
+        response.in_doubt.extend(partitions_of(doubtful, names))
+        for key, committed in sorted(group.offsets.items()):
+            if _is_among(key, wanted):
+                if not self._view.cluster.image.has_heard_of(key.topic_id):
+                    raise NotReady(f"this node has yet to hear of topic {key.topic_id}, of which offsets are committed")
+                if key.topic_id in names:
+                    position = committed.position
+                    found = response.offsets.add(
+                        topic=names[key.topic_id],
+                        partition=key.partition,
+                        offset=position.offset,
+                        metadata=position.metadata,
+                        leader_epoch=position.leader_epoch,
+                    )
+                    found.committed_at.FromMilliseconds(committed.wall_ms)
+        return response
+
+    def _wanted(self, request: groups_pb2.FetchOffsetsRequest) -> _Wanted:
+        if not request.topics:
+            return None
+        wanted: set[tuple[int, int | None]] = set()
+        for position, named in enumerate(request.topics):
+            topic = self._view.topic(named.topic, f"topics[{position}].topic", named.topic_id)
+            wanted.update(TopicPartition(topic.topic_id, number) for number in named.partitions)
+            if not named.partitions:
+                wanted.add((topic.topic_id, None))
+        return wanted
+
+    # -- ListConsumerGroups ------------------------------------------------------------------------------------
+
+    def _list_target(self, request: groups_pb2.ListConsumerGroupsRequest) -> Responders:
+        topic = self._view.cluster.image.topics.get(GROUPS_TOPIC)
+        if topic is None:
+            return Target(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
+        if request.HasField("coordinator"):
+            if request.coordinator >= len(topic.partitions):
+                raise InvalidArgument(f"there are {len(topic.partitions)} coordinators", field="coordinator")
+            return Target(topic.partitions[request.coordinator].group, LIMIT_MS)
+        parts = [
+            SubRequest(
+                groups_pb2.ListConsumerGroupsRequest(coordinator=partition.partition),
+                target=Target(partition.group, LIMIT_MS),
+            )
+            for partition in topic.partitions
+        ]
+        return FanOut(parts, self._merge_listings, LIMIT_MS, until=is_error)
+
+    async def list_groups(
+        self, request: groups_pb2.ListConsumerGroupsRequest, context: CallContext
+    ) -> groups_pb2.ListConsumerGroupsResponse:
+        topic = self._view.cluster.image.topics.get(GROUPS_TOPIC)
+        response = groups_pb2.ListConsumerGroupsResponse(header=self._view.controller_header())
+        if topic is None or not request.HasField("coordinator"):
+            return response
+        at = topic.partitions[request.coordinator].group
+        machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        for name, group in sorted(machine.groups.items()):
+            topics = sorted({topic for member in group.members.values() for topic in member.topics})
+            response.groups.add(group=name, members=group.size, group_epoch=group.epoch, topics=topics)
+        return response
+
+    def _merge_listings(
+        self, answers: Answers[SubRequest, groups_pb2.ListConsumerGroupsResponse]
+    ) -> groups_pb2.ListConsumerGroupsResponse:
+        found = [group for answer in complete(answers) for group in answer.groups]
+        found.sort(key=lambda group: group.group)
+        return groups_pb2.ListConsumerGroupsResponse(header=self._view.controller_header(), groups=found)

@@ -1,0 +1,133 @@
+"""What needs somebody, the worst first. Pure functions of what the nodes have answered."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+from raftmq.common.health.health import Snapshot, count, duration, findings
+from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.v1 import monitoring_pb2, transactions_pb2
+from raftmq.v1.monitoring_pb2 import URGENCY_NOW, URGENCY_SOON, Concern
+
+PATIENCE_MS = 60_000
+"""What has lasted for less needs nobody yet: programs start again, and catch up."""
+EXAMPLES = 3
+
+
+def worst_first(concerns: Iterable[Concern]) -> list[Concern]:
+    """By urgency; then the cluster's own before those of its programs, and what has lasted longest first."""
+
+    def rank(concern: Concern) -> tuple[int, bool, int]:
+        is_of_a_program = concern.WhichOneof("subject") in ("group", "queue", "transaction")
+        return concern.urgency, is_of_a_program, -concern.lasting.ToMilliseconds()
+
+    return sorted(concerns, key=rank)
+
+
+def of_nodes(snapshot: Snapshot) -> Iterator[Concern]:
+    """All that ``raftmq cluster status`` says of the controller and the nodes."""
+    for finding in findings(snapshot):
+        title, detail = _split(finding.text)
+        concern = Concern(urgency=URGENCY_NOW if finding.is_urgent else URGENCY_SOON, title=title, detail=detail)
+        if finding.topic:
+            concern.topic = finding.topic
+        elif finding.node:
+            concern.node_id = finding.node
+        if finding.node in snapshot.away and not detail:
+            concern.detail = "No other node hears it. Its partitions have one replica less."
+        yield concern
+
+
+def _split(text: str) -> tuple[str, str]:
+    """A line of the status as a title, and the rest."""
+    at = min((found for mark in (": ", ". ") if (found := text.find(mark)) > 0), default=len(text))
+    title, rest = text[:at], text[at + 2 :]
+    return title[:1].upper() + title[1:], rest[:1].upper() + rest[1:]
+
+
+def note(counted: monitoring_pb2.PartitionCount, topic: str, partition: int) -> None:
+    """Count one more."""
+    counted.count += 1
+    if len(counted.examples) < EXAMPLES:
+        counted.examples.add(topic=topic, partition=partition)
+
+
+def of_partitions(
+    leaderless: monitoring_pb2.PartitionCount, short: Sequence[monitoring_pb2.ShortPartitions]
+) -> Iterator[Concern]:
+    """`short`: as each node tells it of those that it leads."""
+    kinds = (
+        ([leaderless], URGENCY_NOW, "without a leader", "cannot be read or written"),
+        ([part.unwritable for part in short], URGENCY_NOW, "with too few replicas in sync", "cannot be written to"),
+        ([part.under_replicated for part in short], URGENCY_SOON, "under-replicated", "a replica is out of sync"),
+    )
+    for parts, urgency, what, means in kinds:
+        if total := sum(part.count for part in parts):
+            examples = sorted(
+                (one for part in parts for one in part.examples),
+                key=lambda one: (one.topic.startswith("__"), one.topic, one.partition),
+            )[:EXAMPLES]
+            named = ", ".join(f"{one.topic}/{one.partition}" for one in examples)
+            more = f" and {total - len(examples):,} more" * (total > len(examples))
+            title = f"{count(total, 'partition')} {what}"
+            yield Concern(urgency=urgency, title=title, detail=f"{named}{more}: {means}.", partition=examples[0])
+
+
+def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concern]:
+    for group in groups:
+        lag_ms = group.lag_time.ToMilliseconds()
+        if not group.lag or lag_ms < PATIENCE_MS:
+            continue
+        waiting = f"{count(group.lag, 'record')} to read"
+        match group.progress:
+            case monitoring_pb2.GROUP_PROGRESS_STUCK:
+                urgency, what, why = URGENCY_NOW, "is stuck", "It has members, and commits nothing in a partition"
+            case monitoring_pb2.GROUP_PROGRESS_ABANDONED:
+                urgency, what, why = URGENCY_SOON, "has no members", "Nobody reads"
+            case _:
+                urgency, what, why = URGENCY_SOON, f"is {duration(lag_ms)} behind", "It reads too slowly"
+        yield Concern(
+            urgency=urgency, title=f"Group {group.group} {what}", detail=f"{why}: {waiting}.", group=group.group,
+            lasting=group.lag_time,
+        )  # fmt: skip
+
+
+def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concern]:
+    for queue in queues:
+        name = queue.declared_name or f"{queue.group} ({queue.topic})"
+        about: dict[str, Any] = {"queue": monitoring_pb2.QueueSubject(topic=queue.topic, group=queue.group)}
+        ready = f"{count(queue.ready + queue.unseen, 'message')} ready"
+        if queue.paused:
+            yield Concern(
+                urgency=URGENCY_SOON, title=f"Queue {name} is paused", detail=f"Workers get nothing: {ready}.",
+                remedy=monitoring_pb2.REMEDY_RESUME, **about,
+            )  # fmt: skip
+        elif queue.open_breakers:
+            yield Concern(
+                urgency=URGENCY_NOW, title=f"The circuit breaker of {name} is open",
+                detail=f"Too many failures in a row, in {count(queue.open_breakers, 'partition')}: {ready}.",
+                remedy=monitoring_pb2.REMEDY_CLOSE_BREAKER, **about,
+            )  # fmt: skip
+        elif queue.unattended_for.ToMilliseconds() >= PATIENCE_MS:
+            yield Concern(
+                urgency=URGENCY_SOON, title=f"Queue {name} has no workers", detail=f"Nobody takes any: {ready}.",
+                lasting=queue.unattended_for, **about,
+            )  # fmt: skip
+        if queue.parked:
+            growth = f"Grown by {queue.parked_lately:,}" if queue.parked_lately else "Not grown"
+            yield Concern(
+                urgency=URGENCY_NOW if queue.parked_lately else URGENCY_SOON,
+                title=f"{count(queue.parked, 'dead letter')} in {name}", detail=f"{growth} within ten minutes.",
+                remedy=monitoring_pb2.REMEDY_REDRIVE, **about,
+            )  # fmt: skip
+
+
+def of_transactions(transactions: Iterable[transactions_pb2.TransactionListing]) -> Iterator[Concern]:
+    for one in transactions:
+        if (open_ms := one.open_for.ToMilliseconds()) >= PATIENCE_MS:
+            yield Concern(
+                urgency=URGENCY_NOW, title=f"Transaction {one.id} does not end", lasting=milliseconds(open_ms),
+                detail="Readers of its partitions wait for it.", transaction=one.id,
+                remedy=monitoring_pb2.REMEDY_ABORT_TRANSACTION,
+            )  # fmt: skip

@@ -1,0 +1,249 @@
+"""CountDeadLetters and ListMessages: the messages of a queue group, over all its partitions.
+
+Each leader counts from its group's state, without reading a record. Lists read the records of one page, and no others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import aclosing
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from itertools import islice
+
+from raftmq.core.metadata.image import PartitionRecord
+from raftmq.core.partition.queues.group import QueueGroup, RecordState
+from raftmq.core.partition.queues.records import ParkedRecord
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Unavailable, Unimplemented
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fan_out import Answers, answered, partial
+from raftmq.node.broker.dispatch.fields import OFFSET_MAX, expect_at_most, timestamp_ms
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.monitoring.scanning import LIMIT, LIMIT_MAX, preview
+from raftmq.node.broker.queues.admin import OFFSETS_MAX, STATES, peeked_to_proto
+from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.broker.security.authorizer import full_name
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.peek import PEEK_BYTES, SCAN_STEP, Peeked, PeekRequest
+from raftmq.v1 import monitoring_pb2
+
+LIMIT_MS = 10_000
+PARTITION_MS = 3_000
+CAUSES_MAX = 100
+CAUSES_COUNTED = 1_000
+"""By one partition. Errors with an id in their text make as many causes as there are letters."""
+CHOSEN_MAX = 100_000
+COUNT, LIST = full_name("Monitoring.CountDeadLetters"), full_name("Monitoring.ListMessages")
+
+Count = monitoring_pb2.CountDeadLettersRequest
+Counted = monitoring_pb2.CountDeadLettersResponse
+Listing = monitoring_pb2.ListMessagesRequest
+
+
+class LetterMethods:
+    def __init__(self, view: MetadataView, calls: CallDispatcher, groups: QueueGroupMethods) -> None:
+        self._view = view
+        self._calls = calls
+        self._groups = groups
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Monitoring.CountDeadLetters": MethodHandler(self.count, reads=True, target=self._count_target),
+            "Monitoring.ListMessages": MethodHandler(self.list_messages, reads=True, target=self._list_target),
+        }
+
+    def _partitions(self, request: Count | Listing) -> list[PartitionRecord]:
+        """Those that `request` is about. Checks what both requests have."""
+        topic = self._view.topic(request.topic)
+        expect_at_most(OFFSETS_MAX, len(request.filter.offsets), "filter.offsets")
+        timestamp_ms(request.filter, "parked_after", "filter.")
+        timestamp_ms(request.filter, "parked_before", "filter.")
+        if request.filter.offsets and not request.HasField("partition"):
+            raise InvalidArgument("is required where offsets are given", field="partition")
+        self._groups.group(request.topic, request.group)
+        if request.HasField("partition"):
+            return [self._view.partition(topic, request.partition)]
+        return list(topic.partitions)
+
+    async def _leader(self, request: Count | Listing) -> QueueGroupLeader:
+        partition = self._view.partition(self._view.topic(request.topic), request.partition)
+        return await self._view.queues.group(partition.group, self._groups.group(request.topic, request.group))
+
+    # -- counting ----------------------------------------------------------------------------------------------------
+
+    def _count_target(self, request: Count) -> Responders:
+        expect_at_most(CHOSEN_MAX, request.max_chosen, "max_chosen")
+        partitions = self._partitions(request)
+        if request.HasField("partition"):
+            return Target(partitions[0].group, LIMIT_MS)
+        parts = []
+        for partition in partitions:
+            part = deepcopy(request)
+            part.partition = partition.partition
+            parts.append(SubRequest(part, partition.partition, Target(partition.group, LIMIT_MS)))
+        return FanOut(parts, self._joined, LIMIT_MS)
+
+    async def count(self, request: Count, _context: CallContext) -> Counted:
+        """Of one partition, by its leader."""
+        response = Counted(header=self._view.header())
+        causes: dict[tuple[str, str], _Cause] = {}
+        chosen: list[int] = []
+        last_ms = 0
+        async for state, letters in _letters(await self._leader(request), request.filter, 0):
+            response.total += len(letters)
+            for offset, letter in letters:
+                is_looping = 0 < state.settings.redrives_max <= state.records.redrives[offset]
+                response.looping += is_looping
+                if len(chosen) < request.max_chosen and not (is_looping and request.redrivable):
+                    chosen.append(offset)
+                    last_ms = max(last_ms, letter.wall_ms)
+                if (letter.reason, letter.error) in causes or len(causes) < CAUSES_COUNTED:
+                    cause = causes.setdefault((letter.reason, letter.error), _Cause(letter.wall_ms))
+                    cause.add(1, letter.wall_ms, letter.wall_ms, state.records.deliveries[offset])
+        if chosen:
+            response.chosen.add(partition=request.partition, offsets=chosen).last_parked.FromMilliseconds(last_ms)
+        _add_causes(response, causes)
+        return response
+
+    def _joined(self, answers: Answers[SubRequest, Counted]) -> Counted:
+        response = joined(answered(partial(answers)))
+        response.header.CopyFrom(self._view.header())
+        response.silent_partitions.extend(part.about for part, answer in answers if not isinstance(answer, Counted))
+        return response
+
+    # -- listing -----------------------------------------------------------------------------------------------------
+
+    def _list_target(self, request: Listing) -> Responders:
+        if request.state not in STATES:
+            raise InvalidArgument(f"{request.state} is no state to look at", field="state")
+        expect_at_most(LIMIT_MAX, request.limit, "limit")
+        expect_at_most(OFFSET_MAX, request.start.offset, "start.offset")
+        partitions = self._partitions(request)
+        return Target(partitions[0].group, LIMIT_MS) if request.HasField("partition") else None
+
+    async def list_messages(self, request: Listing, context: CallContext) -> monitoring_pb2.ListMessagesResponse:
+        if request.HasField("partition"):
+            return await self._list_partition(request)
+        response, limit = monitoring_pb2.ListMessagesResponse(header=self._view.header()), request.limit or LIMIT
+        own = replace(context.narrowed(LIMIT_MS), forwarded=False)
+        for partition in self._partitions(request)[request.start.partition :]:
+            if len(response.messages) >= limit or response.ByteSize() > PEEK_BYTES or own.remaining_ms < PARTITION_MS:
+                response.next.partition = partition.partition
+                break
+            part = deepcopy(request)
+            part.partition, part.limit = partition.partition, limit - len(response.messages)
+            try:
+                answer = await self._calls.call(LIST, part, own.narrowed(PARTITION_MS))
+            except (Unavailable, DeadlineExceeded, Unimplemented):  # the last: its leader runs an earlier release
+                response.silent_partitions.append(partition.partition)
+                continue
+            response.messages.extend(answer.messages)
+            if answer.HasField("next"):
+                response.next.CopyFrom(answer.next)
+                break
+        return response
+
+    async def _list_partition(self, request: Listing) -> monitoring_pb2.ListMessagesResponse:
+        leader, limit = await self._leader(request), request.limit or LIMIT
+        first = request.start.offset if request.start.partition == request.partition else 0
+        response = monitoring_pb2.ListMessagesResponse(header=self._view.header())
+        size = 0
+        async with aclosing(_messages(leader, request, first)) as messages:
+            async for peeked in messages:
+                if len(response.messages) >= limit or size > PEEK_BYTES:
+                    response.next.partition, response.next.offset = request.partition, peeked.offset
+                    break
+                listed = response.messages.add(partition=request.partition)
+                if peeked.record is not None:
+                    listed.value_bytes = len(peeked.record.value)
+                    peeked.record = preview(peeked.record, request.preview_bytes)
+                listed.message.CopyFrom(peeked_to_proto(peeked))
+                size += listed.ByteSize()
+        return response
+
+
+async def _messages(leader: QueueGroupLeader, request: Listing, first: int) -> AsyncGenerator[Peeked, None]:
+    """Those of the request's state, by offset."""
+    state = STATES[request.state]
+    if state is RecordState.PARKED:
+        async for _, letters in _letters(leader, request.filter, first):
+            for offset, _ in letters:
+                found, _ = await leader.peek(PeekRequest(state, offset, 1))
+                if found and found[0].offset == offset:  # else it was redriven meanwhile
+                    yield found[0]
+        return
+    following: int | None = first
+    while following is not None:
+        found, following = await leader.peek(PeekRequest(state, following, (request.limit or LIMIT) + 1))
+        for peeked in found:
+            yield peeked
+        if not found:
+            return  # what the group has yet to look at is not gone through for a list
+
+
+async def _letters(
+    leader: QueueGroupLeader, wanted: monitoring_pb2.LetterFilter, first: int
+) -> AsyncIterator[tuple[QueueGroup, list[tuple[int, ParkedRecord]]]]:
+    """The dead letters that are `wanted`, some at a time, each time with the group's state of that moment."""
+    reason = wanted.reason if wanted.HasField("reason") else None
+    error, part = wanted.error if wanted.HasField("error") else None, wanted.error_contains
+    after_ms, before_ms = timestamp_ms(wanted, "parked_after") or 0, timestamp_ms(wanted, "parked_before")
+    named = sorted(set(wanted.offsets))
+    while (state := leader.state) is not None:
+        offsets = (
+            (offset for offset in named if offset >= first) if named else state.offsets_in(RecordState.PARKED, first)
+        )
+        scanned = list(islice(offsets, SCAN_STEP))
+        yield state, [
+            (offset, letter) for offset in scanned
+            if (letter := state.parked.get(offset)) is not None
+            and reason in (None, letter.reason) and error in (None, letter.error) and part in letter.error
+            and after_ms <= letter.wall_ms and (before_ms is None or letter.wall_ms < before_ms)
+        ]  # fmt: skip
+        if len(scanned) < SCAN_STEP:
+            return
+        first = scanned[-1] + 1
+        await asyncio.sleep(0)
+
+
+@dataclass(slots=True)
+class _Cause:
+    first_ms: int
+    last_ms: int = 0
+    count: int = 0
+    attempts: int = 0
+
+    def add(self, count: int, first_ms: int, last_ms: int, attempts: int) -> None:
+        self.count += count
+        self.first_ms, self.last_ms = min(self.first_ms, first_ms), max(self.last_ms, last_ms)
+        self.attempts = max(self.attempts, attempts)
+
+
+def _add_causes(response: Counted, causes: dict[tuple[str, str], _Cause]) -> None:
+    """The most frequent of `causes`; the rest of the response's total are `others`."""
+    for (reason, error), cause in sorted(causes.items(), key=lambda item: (-item[1].count, item[0]))[:CAUSES_MAX]:
+        row = response.causes.add(reason=reason, error=error, count=cause.count, attempts=cause.attempts)
+        row.first_parked.FromMilliseconds(cause.first_ms)
+        row.last_parked.FromMilliseconds(cause.last_ms)
+    response.others = response.total - sum(row.count for row in response.causes)
+
+
+def joined(parts: Iterable[Counted]) -> Counted:
+    """The counts of several partitions as one."""
+    response, room = Counted(), CHOSEN_MAX
+    causes: dict[tuple[str, str], _Cause] = {}
+    for part in parts:
+        response.total += part.total
+        response.looping += part.looping
+        for chosen in part.chosen:
+            del chosen.offsets[room:]
+            room -= len(chosen.offsets)
+            response.chosen.extend([chosen] if chosen.offsets else [])
+        for row in part.causes:
+            first_ms, last_ms = row.first_parked.ToMilliseconds(), row.last_parked.ToMilliseconds()
+            causes.setdefault((row.reason, row.error), _Cause(first_ms)).add(row.count, first_ms, last_ms, row.attempts)
+    _add_causes(response, causes)
+    return response

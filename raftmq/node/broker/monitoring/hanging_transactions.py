@@ -1,0 +1,126 @@
+"""Readers that stand still because a transaction is open: which one it is, and how to end it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from shlex import quote
+from typing import Any, Protocol
+
+from google.protobuf.message import Message
+
+from raftmq.common.frozen import frozen
+from raftmq.common.health.health import Level, duration
+from raftmq.errors import RaftmqError
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.monitoring.explaining import Explanation
+from raftmq.node.broker.security.authorizer import full_name
+from raftmq.v1 import broker_pb2, transactions_pb2
+
+SHORT_MS = 10_000
+"""Nobody need hear of a transaction that is open for less."""
+_NOT_ENDED = (
+    transactions_pb2.TRANSACTION_STATE_OPEN,
+    transactions_pb2.TRANSACTION_STATE_COMMITTING,
+    transactions_pb2.TRANSACTION_STATE_ABORTING,
+)
+
+
+class Calls(Protocol):
+    """The node's own calls."""
+
+    async def call(self, method: str, request: Message, context: CallContext, /) -> Any: ...
+
+
+@frozen
+class Position:
+    """How far readers of a partition have come."""
+
+    topic: str
+    partition: int
+    offset: int | None = None
+    """None: as far as they can."""
+
+
+@frozen
+class Holding:
+    """A transaction that keeps readers from going on."""
+
+    at: Position
+    """The offset is that of its first record there."""
+    transaction: str
+    """Its transactional id. Empty: no coordinator knows it as open."""
+    open_ms: int
+    """0: not known."""
+
+    def explain(self, evidence: Sequence[str]) -> Explanation:
+        """`evidence`: what else is known of the readers, or of the partition."""
+        where = f"{self.at.topic}/{self.at.partition}"
+        stand = f"readers of {where} stand still at offset {self.at.offset}"
+        if not self.transaction:
+            cause = f"{stand}: a transaction is open there that no coordinator knows (any more)"
+            end = (
+                "end it by the command of Kafka's tools: with --bootstrap-server and a node's port for Kafka",
+                f"kafka-transactions.sh abort --topic {self.at.topic} --partition {self.at.partition} "
+                f"--start-offset {self.at.offset}",
+            )
+            return Explanation(Level.DEGRADED, cause, list(evidence), [end])
+        name = quote(self.transaction)
+        steps = [
+            ("see when it is aborted by itself, and what belongs to it", f"raftmq transaction describe {name}"),
+            ("or abort it now, if its program hangs: that gets an error", f"raftmq transaction abort {name}"),
+        ]
+        cause = f"{stand}: transaction {self.transaction} is open for {duration(self.open_ms)}"
+        return Explanation(Level.DEGRADED, cause, list(evidence), steps)
+
+
+async def find_holding(calls: Calls, context: CallContext, positions: Sequence[Position]) -> Holding | None:
+    """The transaction that readers at any of `positions` wait for, if it is open for long. Where the caller may not
+    know of it, or nobody answers, there is none."""
+    try:
+        for position in positions:
+            bounds = await calls.call(
+                full_name("Broker.ListOffsets"),
+                broker_pb2.ListOffsetsRequest(topic=position.topic, partitions=[position.partition]),
+                context,
+            )
+            (known,) = bounds.partitions
+            begin = known.last_stable_offset
+            if begin < known.high_watermark and (position.offset is None or position.offset >= begin):
+                found = await _name(calls, context, Position(position.topic, position.partition, begin))
+                if found is not None:
+                    return found
+    except RaftmqError:
+        pass
+    return None
+
+
+async def _name(calls: Calls, context: CallContext, at: Position) -> Holding | None:
+    """The transaction that begins at this offset. None: it is open for a short time, or has ended meanwhile."""
+    producer_id = await _producer(calls, context, at)
+    if producer_id is None:
+        return None
+    answer = await calls.call(
+        full_name("Transactions.ListTransactions"),
+        transactions_pb2.ListTransactionsRequest(states=_NOT_ENDED),
+        context,
+    )
+    named = next((one for one in answer.transactions if one.producer_id == producer_id), None)
+    if named is not None:
+        open_ms = named.open_for.ToMilliseconds()  # 0: it is decided, and the partition hears of it in a moment
+        return Holding(at, named.id, open_ms) if open_ms >= SHORT_MS else None
+    # It may have ended a moment ago: then the producer has none there now.
+    return None if await _producer(calls, context, at) is None else Holding(at, "", 0)
+
+
+async def _producer(calls: Calls, context: CallContext, at: Position) -> int | None:
+    """The producer whose open transaction begins at this offset."""
+    request = broker_pb2.DescribeProducersRequest(topic=at.topic, partitions=[at.partition])
+    while True:
+        answer = await calls.call(full_name("Broker.DescribeProducers"), request, context)
+        for partition in answer.partitions:
+            for producer in partition.producers:
+                if producer.HasField("transaction_first_offset") and producer.transaction_first_offset == at.offset:
+                    return int(producer.producer_id)
+        if not answer.HasField("next"):
+            return None
+        request.after.CopyFrom(answer.next)

@@ -1,0 +1,157 @@
+"""The health of the cluster, as all nodes together see it: what ``raftmq cluster status`` says, for any program."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+
+from raftmq.common.auth.callers import NODE
+from raftmq.common.auth.rules import is_own
+from raftmq.common.health import convert
+from raftmq.common.health.encryption import progress
+from raftmq.common.health.health import Level, Snapshot, health, openness
+from raftmq.common.health.joining import Survey
+from raftmq.common.health.types import ClusterDescription, ClusterNodeDescription
+from raftmq.common.ids import NodeId
+from raftmq.errors import RaftmqError
+from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER, OtherNodes
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.v1 import cluster_pb2, monitoring_pb2
+
+ASK_WITHIN_MS = 2_000
+"""A node that is away must not make everybody wait who looks."""
+SHARE = 0.02
+"""Of a core: what a picture may cost at most, however often somebody asks for it."""
+KEPT_S = 2.0
+
+LEVELS = {level: monitoring_pb2.HealthLevel.Value(f"HEALTH_LEVEL_{level.name}") for level in Level}
+
+
+class ClusterSnapshots:
+    """Snapshots of the cluster, each kept for as long as its cost asks for. `without_topics`: of the nodes alone,
+    which costs little however many topics there are."""
+
+    def __init__(self, nodes: OtherNodes, calls: CallDispatcher, *, without_topics: bool = False) -> None:
+        self._without_topics = without_topics
+        self._nodes = nodes
+        self._calls = calls
+        self._taken: asyncio.Task[Snapshot] | None = None
+        self._fresh_until = 0.0
+
+    @property
+    def refresh_after_s(self) -> float:
+        """Until a snapshot will be taken anew."""
+        return max(0.0, self._fresh_until - asyncio.get_running_loop().time())
+
+    def expire(self) -> None:
+        """The next one is taken anew, whatever that costs."""
+        self._fresh_until = 0.0
+
+    async def get(self) -> Snapshot:
+        """One that is at most a moment old. Callers at the same time share it."""
+        loop = asyncio.get_running_loop()
+        if self._taken is None or (self._taken.done() and loop.time() >= self._fresh_until):
+            self._fresh_until = loop.time() + KEPT_S
+            self._taken = asyncio.create_task(self._take(), name="cluster-snapshot")
+        return await asyncio.shield(self._taken)
+
+    async def _take(self) -> Snapshot:
+        loop = asyncio.get_running_loop()
+        known = self._nodes.with_me()
+        answers = await asyncio.gather(*map(self._describe, known))
+        silent = [node for node, answer in zip(known, answers, strict=True) if isinstance(answer, str)]
+        accepted = await asyncio.gather(*[self._nodes.accepts(node) for node in silent])
+        hanging = frozenset(node for node, is_there in zip(silent, accepted, strict=True) if is_there)
+        # Off the loop: with a thousand topics that takes as long as hundreds of records.
+        snapshot, cpu_s = await asyncio.to_thread(_joined, dict(zip(known, answers, strict=True)), hanging)
+        self._fresh_until = loop.time() + max(KEPT_S, cpu_s / SHARE)
+        return snapshot
+
+    async def _describe(self, node: NodeId) -> cluster_pb2.DescribeClusterResponse | str:
+        """The answer of a node, or why there is none."""
+        request = cluster_pb2.DescribeClusterRequest(node_id=node, without_topics=self._without_topics)
+        context = CallContext.starting(ASK_WITHIN_MS, NODE, patient=False)
+        try:
+            answer: cluster_pb2.DescribeClusterResponse = await self._calls.call(DESCRIBE_CLUSTER, request, context)
+        except RaftmqError as error:
+            return error.message
+        if self._without_topics:
+            del answer.topics[:]  # as nodes of earlier releases send them
+        return answer if answer.header.node_id == node else "the node that reaches it is too old to ask it"
+
+
+def _joined(
+    answers: dict[NodeId, cluster_pb2.DescribeClusterResponse | str], hanging: frozenset[int]
+) -> tuple[Snapshot, float]:
+    """Return the snapshot, and the seconds of a core that it took: a busy machine lets it wait for much longer."""
+    began = time.thread_time()
+    views: dict[int, ClusterDescription] = {
+        node: convert.cluster(answer) for node, answer in answers.items() if not isinstance(answer, str)
+    }
+    removed = {node for view in views.values() for node in view.removed}
+    silent: dict[int, str] = {
+        node: why for node, why in answers.items() if isinstance(why, str) and node not in removed
+    }
+    survey = Survey(views, silent, dict.fromkeys(views, ()) | dict.fromkeys(silent), hanging)
+    unready = {node: view.view.unready for node, view in views.items() if view.view is not None}
+    return Snapshot(survey.cluster, survey.replicas, unready, survey), time.thread_time() - began
+
+
+def overview(snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage]) -> monitoring_pb2.GetOverviewResponse:
+    """The response without header, history and what groups are behind."""
+    state, cluster = health(snapshot), snapshot.cluster
+    topics = [topic for topic in cluster.topics if not is_own(topic.name)]
+    return monitoring_pb2.GetOverviewResponse(
+        cluster_name=cluster.name,
+        level=LEVELS[state.level],
+        reasons=state.reasons,
+        notices=notices(snapshot),
+        nodes=node_overviews(snapshot, usages),
+        topics=len(topics),
+        partitions=sum(len(topic.partitions) for topic in topics),
+    )
+
+
+def notices(snapshot: Snapshot) -> list[str]:
+    return [*openness(snapshot), *filter(None, [str(progress(snapshot.views) or "")])]
+
+
+def node_overviews(
+    snapshot: Snapshot, usages: Sequence[monitoring_pb2.NodeUsage] = ()
+) -> list[monitoring_pb2.NodeOverview]:
+    """The cluster's nodes, then those that do not belong to it yet."""
+    by_node, nodes = {usage.node_id: usage for usage in usages}, snapshot.cluster.nodes
+    outside = sorted({*snapshot.silent, *snapshot.views} - {node.info.node_id for node in nodes})
+    return [_node(snapshot, node, by_node.get(node.info.node_id)) for node in nodes] + [
+        monitoring_pb2.NodeOverview(node_id=number, state="away" if number in snapshot.away else "outside")
+        for number in outside
+    ]
+
+
+def _node(
+    snapshot: Snapshot, node: ClusterNodeDescription, usage: monitoring_pb2.NodeUsage | None
+) -> monitoring_pb2.NodeOverview:
+    number, view = node.info.node_id, snapshot.views.get(node.info.node_id)
+    return monitoring_pb2.NodeOverview(
+        node_id=number,
+        address=f"{node.info.host}:{node.info.port}",
+        rack=node.info.rack,
+        state=node_state(snapshot, node),
+        is_controller=number == snapshot.cluster.controller,
+        led_partitions=node.led_partitions,
+        replicas=node.replicas,
+        version="" if view is None else view.software_version,
+        usage=usage,
+    )
+
+
+def node_state(snapshot: Snapshot, node: ClusterNodeDescription) -> str:
+    """See ``NodeOverview.state``."""
+    number = node.info.node_id
+    if number in snapshot.silent:
+        return "away" if number in snapshot.away else "unheard"
+    if node.leaving:
+        return "drained"
+    return "fenced" if node.info.fenced else "up"

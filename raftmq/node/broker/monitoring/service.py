@@ -1,0 +1,476 @@
+"""The methods of ``raftmq.v1.Monitoring``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from copy import deepcopy
+from dataclasses import replace
+from typing import Any
+
+from google.protobuf.message import Message
+
+from raftmq.common.auth.callers import NODE, Caller
+from raftmq.common.auth.rules import Resource
+from raftmq.common.health import convert
+from raftmq.common.health.health import Level, Snapshot
+from raftmq.common.ids import LogIndex, NodeId, Offset, QueueId
+from raftmq.core.metadata.image import PartitionRecord, TopicRecord
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.records.state import TopicKind
+from raftmq.errors import InvalidArgument, RaftmqError, UnknownNode, UnknownPartition, UnknownTopic
+from raftmq.node.broker.cluster_service import OtherNodes
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.methods import MethodHandler, Responders, Target
+from raftmq.node.broker.monitoring import alerts, declarations, explaining, explaining_groups, history, paging, tracing
+from raftmq.node.broker.monitoring.activity import Activity, add_queue, declared_name
+from raftmq.node.broker.monitoring.explaining import Explanation
+from raftmq.node.broker.monitoring.hanging_transactions import Position, find_holding
+from raftmq.node.broker.monitoring.overview import LEVELS, ClusterSnapshots, node_overviews, notices, overview
+from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.broker.security.authorizer import full_name
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.interfaces import Clock
+from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.settings import QUEUE_GROUP_SETTINGS, TOPIC_SETTINGS
+from raftmq.v1 import cluster_pb2, groups_pb2, monitoring_pb2, queue_pb2, transactions_pb2
+
+LIMIT_MS = 15_000
+PART_MS = 2_000
+"""For the part of another node: without it the answer has less in it."""
+CONCERNS_MAX = 100
+AMQP_GROUP = "amqp"
+"""The queue group of a topic that RabbitMQ's clients have declared as a queue."""
+GROUPS_ASKED = 100
+"""Consumer groups that are asked whether they have read a record."""
+
+
+class MonitoringService:
+    """`calls`: this node's own; some answers are made of those of other methods and nodes."""
+
+    def __init__(
+        self,
+        view: MetadataView,
+        activity: Activity,
+        nodes: OtherNodes,
+        calls: CallDispatcher,
+        copies: LogCopies,
+        clock: Clock,
+    ) -> None:
+        self._view = view
+        self._activity = activity
+        self._nodes = nodes
+        self._calls = calls
+        self._copies = copies
+        self._clock = clock
+        self._snapshots = ClusterSnapshots(nodes, calls)
+        self._node_snapshots = ClusterSnapshots(nodes, calls, without_topics=True)
+
+    def entries(self) -> dict[str, MethodHandler]:
+        named_node = self._nodes.target
+        return {
+            "Monitoring.GetOverview": MethodHandler(self.get_overview, reads=True),
+            "Monitoring.GetHistory": MethodHandler(self.get_history, reads=True, target=named_node),
+            "Monitoring.ListTopicActivity": MethodHandler(self.list_topics, reads=True, target=named_node),
+            "Monitoring.ListGroupActivity": MethodHandler(self.list_groups, reads=True, target=named_node),
+            "Monitoring.ListQueueActivity": MethodHandler(self.list_queues, reads=True, target=named_node),
+            "Monitoring.Explain": MethodHandler(self.explain, reads=True),
+            "Monitoring.TraceRecord": MethodHandler(self.trace_record, reads=True, target=self._record_target),
+            "Monitoring.ListConcerns": MethodHandler(self.list_concerns, reads=True, target=named_node),
+            "Monitoring.DescribeSettings": MethodHandler(self.describe_settings, reads=True),
+        }
+
+    def _asker(self, context: CallContext) -> Caller:
+        """Who asks for what an answer is made of: the caller, whose rights then count there as well."""
+        return NODE if self._calls.authorizer is None else context.caller
+
+    async def _parts(
+        self, method: str, request: Message, context: CallContext, asker: Caller | None = None
+    ) -> list[Any]:
+        """The answers of all nodes, each for itself. Those that do not answer in time are left out. `asker`: None: see
+        `_asker`."""
+        asker = asker or self._asker(context)
+
+        async def ask(node: NodeId) -> Any:
+            part: Any = deepcopy(request)
+            part.node_id = node
+            own = CallContext.starting(context.within(PART_MS), asker, patient=False)
+            try:
+                return await self._calls.call(full_name(method), part, own)
+            except RaftmqError:
+                return None
+
+        answers = await asyncio.gather(*map(ask, self._nodes.with_me()))
+        return [answer for answer in answers if answer is not None]
+
+    def _silent(self, parts: Iterable[Any]) -> list[NodeId]:
+        """The nodes that have none of `parts`, and belong to the cluster."""
+        heard, nodes = {part.header.node_id for part in parts}, self._view.cluster.image.nodes
+        return [node for node in self._nodes.with_me() if node not in heard and node in nodes]
+
+    # -- the cluster -------------------------------------------------------------------------------------------------
+
+    async def get_overview(
+        self, _request: monitoring_pb2.GetOverviewRequest, context: CallContext
+    ) -> monitoring_pb2.GetOverviewResponse:
+        furthest_behind = monitoring_pb2.ListGroupActivityRequest(order=monitoring_pb2.ACTIVITY_ORDER_BUSIEST, limit=1)
+        snapshot, past, groups, queues = await asyncio.gather(
+            self._snapshots.get(),
+            self.get_history(monitoring_pb2.GetHistoryRequest(), context),
+            self.list_groups(furthest_behind, context),
+            # For a number of the whole cluster, which names nothing.
+            self._parts("Monitoring.ListQueueActivity", monitoring_pb2.ListQueueActivityRequest(), context, NODE),
+        )
+        response = overview(snapshot, past.usages)
+        response.header.CopyFrom(self._view.controller_header())
+        response.history.CopyFrom(past.history)
+        if groups.groups and groups.groups[0].lag:
+            response.furthest_behind.CopyFrom(groups.groups[0])
+        response.dead_letters = sum(queue.parked for part in queues for queue in part.queues)
+        response.refresh_after.FromMilliseconds(int(1000 * self._snapshots.refresh_after_s))
+        return response
+
+    async def get_history(
+        self, request: monitoring_pb2.GetHistoryRequest, context: CallContext
+    ) -> monitoring_pb2.GetHistoryResponse:
+        if request.node_id:
+            past, usages = self._activity.history.to_proto(), [self._activity.usage()]
+        else:
+            parts = await self._parts("Monitoring.GetHistory", request, context)
+            past, usages = history.join(part.history for part in parts), [one for part in parts for one in part.usages]
+        return monitoring_pb2.GetHistoryResponse(header=self._view.controller_header(), history=past, usages=usages)
+
+    async def list_concerns(
+        self, request: monitoring_pb2.ListConcernsRequest, context: CallContext
+    ) -> monitoring_pb2.ListConcernsResponse:
+        response = monitoring_pb2.ListConcernsResponse(header=self._view.controller_header())
+        if request.node_id:
+            response.short.CopyFrom(self._activity.short())
+            return response
+        (snapshot, leaderless), parts, groups, (queues, _), transactions = await asyncio.gather(
+            self._of_nodes(),
+            self._parts("Monitoring.ListConcerns", request, context),
+            self._parts("Monitoring.ListGroupActivity", monitoring_pb2.ListGroupActivityRequest(), context),
+            self._queues(monitoring_pb2.ListQueueActivityRequest(), context),
+            self._open_transactions(context),
+        )
+        for topic in self._view.cluster.image.topics.values():
+            if topic.kind is TopicKind.RECORDS:
+                response.topics += 1
+                response.partitions += len(topic.partitions)
+        found = alerts.worst_first([
+            *alerts.of_nodes(snapshot), *alerts.of_partitions(leaderless, [part.short for part in parts]),
+            *alerts.of_groups(group for part in groups for group in part.groups), *alerts.of_queues(queues),
+            *alerts.of_transactions(transactions),
+        ])  # fmt: skip
+        response.total = len(found)
+        response.concerns.extend(found[:CONCERNS_MAX])
+        response.notices.extend(notices(snapshot))
+        response.nodes.extend(node_overviews(snapshot))
+        return response
+
+    async def _of_nodes(self) -> tuple[Snapshot, monitoring_pb2.PartitionCount]:
+        """A snapshot without topics, with the leaders that this node knows of; and the partitions that have none."""
+        snapshot = await self._node_snapshots.get()
+        leaderless, led, away = monitoring_pb2.PartitionCount(), Counter[int](), snapshot.away
+        for group, place in self._view.cluster.image.groups.items():
+            if (leader := self._view.host.leader_of(group)) is None or leader[0] in away:
+                alerts.note(leaderless, *place)
+            else:
+                led[leader[0]] += 1
+        nodes = tuple(replace(node, led_partitions=led[node.info.node_id]) for node in snapshot.cluster.nodes)
+        return replace(snapshot, cluster=replace(snapshot.cluster, nodes=nodes)), leaderless
+
+    async def _snapshot(self) -> Snapshot:
+        """With all partitions. That of many is kept for long, but not beyond a node's death or return."""
+        snapshot, nodes = await asyncio.gather(self._snapshots.get(), self._node_snapshots.get())
+        if nodes.taken > snapshot.taken and nodes.silent.keys() != snapshot.silent.keys():
+            self._snapshots.expire()
+            return await self._snapshots.get()
+        return snapshot
+
+    async def _open_transactions(self, context: CallContext) -> Sequence[transactions_pb2.TransactionListing]:
+        request = transactions_pb2.ListTransactionsRequest(states=[transactions_pb2.TRANSACTION_STATE_OPEN])
+        own = CallContext.starting(context.within(PART_MS), self._asker(context), patient=False)
+        try:
+            answer = await self._calls.call(full_name("Transactions.ListTransactions"), request, own)
+        except RaftmqError:
+            return ()  # a coordinator has no leader, which is a concern of its own
+        return list(answer.transactions)
+
+    async def describe_settings(
+        self, request: monitoring_pb2.DescribeSettingsRequest, _context: CallContext
+    ) -> monitoring_pb2.DescribeSettingsResponse:
+        if request.of_queue_groups:
+            group = QueueGroupMethods(self._view).group(request.topic, request.group) if request.group else None
+            settings = declarations.described(QUEUE_GROUP_SETTINGS, group and group.settings)
+        else:
+            topic = self._view.topic(request.topic) if request.topic else None
+            settings = declarations.described(TOPIC_SETTINGS, topic and topic.settings)
+        return monitoring_pb2.DescribeSettingsResponse(header=self._view.controller_header(), settings=settings)
+
+    # -- lists -------------------------------------------------------------------------------------------------------
+
+    async def list_topics(
+        self, request: monitoring_pb2.ListTopicActivityRequest, context: CallContext
+    ) -> monitoring_pb2.ListTopicActivityResponse:
+        response = monitoring_pb2.ListTopicActivityResponse(header=self._view.controller_header())
+        sees = self._calls.sees(context.caller)
+        if request.node_id:
+            response.topics.extend(self._activity.topics(request.topics, sees))
+            return response
+        paging.check(request, monitoring_pb2.TopicActivity)
+        image, wanted, only = self._view.cluster.image, request.name_contains.lower(), set(request.topics)
+        names = [
+            name for name, topic in sorted(image.topics.items())
+            if topic.kind is TopicKind.RECORDS and (wanted in name.lower() or wanted in declared_name(topic).lower())
+            and (not only or name in only) and sees(Resource.TOPIC, name)
+        ]  # fmt: skip
+        response.total = len(names)
+        part = monitoring_pb2.ListTopicActivityRequest()
+        is_by_name = request.sort_by == "topic" or not (request.sort_by or request.order)
+        if is_by_name:
+            names = paging.cut(request, names[::-1] if request.sort_by and request.descending else names)
+        if is_by_name or len(names) <= paging.ROWS_MAX < len(image.topics):
+            part.topics.extend(names)  # so that a page costs the same however many topics there are
+        rows = {name: self._topic_row(image.topics[name]) for name in names}
+        parts = await self._parts("Monitoring.ListTopicActivity", part, context) if names else []
+        response.silent_node_ids.extend(self._silent(parts) if names else ())
+        for answer in parts:
+            for activity in answer.topics:
+                if activity.topic in rows:
+                    _add_topic(rows[activity.topic], activity)
+        found = list(rows.values())
+        if not is_by_name:
+            found = paging.page(
+                request, found, lambda row: row.topic, lambda row: -row.bytes_in_per_s - row.bytes_out_per_s
+            )
+        response.topics.extend(found)
+        return response
+
+    def _topic_row(self, topic: TopicRecord) -> monitoring_pb2.TopicActivity:
+        return monitoring_pb2.TopicActivity(
+            topic=topic.name,
+            partitions=len(topic.partitions),
+            replication_factor=topic.replicas,
+            declared_name=declared_name(topic),
+            leaderless=sum(self._view.host.leader_of(partition.group) is None for partition in topic.partitions),
+        )
+
+    async def list_groups(
+        self, request: monitoring_pb2.ListGroupActivityRequest, context: CallContext
+    ) -> monitoring_pb2.ListGroupActivityResponse:
+        response = monitoring_pb2.ListGroupActivityResponse(header=self._view.controller_header())
+        if request.node_id:
+            response.groups.extend(self._activity.groups(self._calls.sees(context.caller)))
+            return response
+        paging.check(request, monitoring_pb2.GroupActivity)
+        parts = await self._parts("Monitoring.ListGroupActivity", request, context)
+        response.silent_node_ids.extend(self._silent(parts))
+        wanted = request.name_contains.lower()
+        rows = [group for part in parts for group in part.groups if wanted in group.group.lower()]
+        rows = [group for group in rows if not request.topic or request.topic in group.topics]
+        response.total = len(rows)
+        response.groups.extend(
+            paging.page(request, rows, lambda row: row.group, lambda row: -row.lag_time.ToMilliseconds())
+        )  # fmt: skip
+        return response
+
+    async def list_queues(
+        self, request: monitoring_pb2.ListQueueActivityRequest, context: CallContext
+    ) -> monitoring_pb2.ListQueueActivityResponse:
+        response = monitoring_pb2.ListQueueActivityResponse(header=self._view.controller_header())
+        if request.node_id:
+            response.queues.extend(self._activity.queues())
+            return response
+        paging.check(request, monitoring_pb2.QueueActivity)
+        rows, silent = await self._queues(request, context)
+        response.total = len(rows)
+        response.silent_node_ids.extend(silent)
+        response.queues.extend(
+            paging.page(request, rows, lambda row: (row.topic, row.group),
+                        lambda row: (-row.parked, -row.ready - row.unseen))
+        )  # fmt: skip
+        return response
+
+    async def _queues(
+        self, request: monitoring_pb2.ListQueueActivityRequest, context: CallContext
+    ) -> tuple[list[monitoring_pb2.QueueActivity], list[NodeId]]:
+        """All that the request chooses, and the nodes that did not answer."""
+        wanted, sees = request.name_contains.lower(), self._calls.sees(context.caller)
+        image = self._view.cluster.image
+        topics = {topic.topic_id: topic for name, topic in image.topics.items() if request.topic in ("", name)}
+        rows: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
+        for group in image.queue_groups.values():
+            topic = topics.get(group.topic_id)
+            if topic is not None and sees(Resource.TOPIC, topic.name) and sees(Resource.GROUP, group.name):
+                declared = declared_name(topic) if group.name == AMQP_GROUP else ""
+                if wanted in f"{topic.name} {group.name} {declared}".lower():
+                    rows[topic.name, group.name] = monitoring_pb2.QueueActivity(
+                        topic=topic.name, group=group.name, paused=group.settings.paused, declared_name=declared
+                    )
+        if not rows:
+            return [], []
+        parts = await self._parts("Monitoring.ListQueueActivity", request, context)
+        for part in parts:
+            for queue in part.queues:
+                if (queue.topic, queue.group) in rows:
+                    add_queue(rows[queue.topic, queue.group], queue)
+        return list(rows.values()), self._silent(parts)
+
+    # -- explanations ------------------------------------------------------------------------------------------------
+
+    async def explain(
+        self, request: monitoring_pb2.ExplainRequest, context: CallContext
+    ) -> monitoring_pb2.ExplainResponse:
+        found = await self._explained(request, context)
+        return monitoring_pb2.ExplainResponse(
+            header=self._view.controller_header(),
+            level=LEVELS[found.level],
+            cause=found.cause,
+            evidence=found.evidence,
+            steps=[monitoring_pb2.NextStep(text=text, command=command) for text, command in found.steps],
+        )
+
+    async def _explained(self, request: monitoring_pb2.ExplainRequest, context: CallContext) -> Explanation:
+        calls, own = self._calls, CallContext.starting(context.within(LIMIT_MS), self._asker(context))
+        match request.WhichOneof("subject"):
+            case "partition":
+                wanted = request.partition
+                self._view.partition(self._view.any_topic(wanted.topic, "partition.topic"), wanted.partition)
+                snapshot = await self._snapshot()
+                for topic in snapshot.cluster.topics:
+                    if topic.name == wanted.topic and wanted.partition < len(topic.partitions):
+                        state = explaining.explain_partition(snapshot, topic, topic.partitions[wanted.partition])
+                        at = Position(wanted.topic, wanted.partition)
+                        return await self._unless_held(state, [at], own) if state.level is Level.HEALTHY else state
+                raise UnknownTopic(f"{wanted.topic} was created a moment ago: look again", field="partition.topic")
+            case "group":
+                asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group)
+                group = await calls.call(full_name("Groups.DescribeConsumerGroup"), asked, own)
+                state = explaining_groups.explain_group(group, self._clock.wall_ms())
+                behind = explaining_groups.standing(group) if group.members else ()
+                return await self._unless_held(state, behind, own) if state.level is Level.DEGRADED else state
+            case "queue":
+                asked_queue = queue_pb2.DescribeGroupRequest(topic=request.queue.topic, group=request.queue.group)
+                queue = await calls.call(full_name("Queue.DescribeGroup"), asked_queue, own)
+                state, unseen = explaining_groups.explain_queue(queue), explaining_groups.unseen(queue)
+                return await self._unless_held(state, unseen, own) if state.level is Level.DEGRADED else state
+            case "node_id":
+                found = explaining.explain_node((await self._of_nodes())[0], request.node_id)
+                if found is None:
+                    raise UnknownNode(f"there is no node {request.node_id}", field="node_id")
+                return found
+            case "operation_id":
+                operation = cluster_pb2.GetOperationRequest(operation_id=request.operation_id)
+                answer = await calls.call(full_name("Cluster.GetOperation"), operation, own)
+                return explaining.explain_operation(convert.operation(answer.operation), self._clock.wall_ms())
+            case _:
+                return explaining.explain_cluster(await self._snapshot())
+
+    async def _unless_held(
+        self, state: Explanation, positions: Sequence[Position], context: CallContext
+    ) -> Explanation:
+        """`state`, unless an open transaction keeps readers from going on at one of `positions`."""
+        holding = await find_holding(self._calls, context, positions)
+        return state if holding is None else holding.explain(state.evidence)
+
+    # -- records -----------------------------------------------------------------------------------------------------
+
+    def _partition(self, request: monitoring_pb2.TraceRecordRequest) -> tuple[TopicRecord, PartitionRecord]:
+        topic = self._view.topic(request.topic)
+        for field in ("partition", "offset"):
+            if not request.HasField(field):
+                raise InvalidArgument("is required", field=field)
+        return topic, self._view.partition(topic, request.partition)
+
+    def _record_target(self, request: monitoring_pb2.TraceRecordRequest) -> Responders:
+        return Target(self._partition(request)[1].group, LIMIT_MS)
+
+    async def trace_record(
+        self, request: monitoring_pb2.TraceRecordRequest, context: CallContext
+    ) -> monitoring_pb2.TraceRecordResponse:
+        """By the partition's leader: it has the log, and knows how each queue group has the record now."""
+        topic, partition = self._partition(request)
+        host, offset = self._view.host, Offset(request.offset)
+        fetched = await host.fetch(partition.group, offset, 1, 0, 0, is_traffic=False)
+        row = tracing.found_row(fetched.batches, offset, fetched.bounds)
+        replica = host.replicas.group(partition.group)
+        if replica is None or not isinstance(replica.machine, PartitionMachine):
+            raise UnknownPartition(f"{topic.name}/{partition.partition} has just moved: look again", field="partition")
+        queues = {
+            queue: group for queue, group in self._view.cluster.image.queue_groups.items()
+            if group.topic_id == topic.topic_id
+        }  # fmt: skip
+        moving = {queue for queue, group in queues.items() if group.settings.dead_letter_remove}
+        trace = tracing.RecordTrace(offset, {queue: group.settings.lease_ms for queue, group in queues.items()}, moving)
+        is_complete = True
+        if queues:
+            is_complete = await tracing.scan(
+                self._copies, partition.group, LogIndex(row.index + 1), replica.machine, trace
+            )  # fmt: skip
+        appended = f"in term {row.term}, and committed: on the disks of most of its replicas"
+        if row.span:
+            appended = "committed, and the newest record of its key when the partition was compacted"
+        events = [tracing.event(row.wall_ms, monitoring_pb2.RECORD_EVENT_KIND_APPENDED, detail=appended)]
+        events += [
+            tracing.event(at, kind, queues[queue].name, worker, detail)
+            for at, queue, kind, worker, detail in trace.events
+        ]
+        events += await self._readers(request, row.wall_ms, context)
+        events.sort(key=lambda event: event.time.ToMilliseconds())
+        now = replica.stamp(self._clock.tick(), self._clock.wall_ms())
+        for queue, group in sorted(queues.items()):
+            if state := tracing.state_of(replica.machine, QueueId(queue), offset, now):
+                kind, last = monitoring_pb2.RECORD_EVENT_KIND_STATE, trace.last_detail(queue)
+                state = last if state == "done" and last in (tracing.DROPPED, tracing.MOVED) else state
+                events.append(tracing.event(self._clock.wall_ms(), kind, group.name, detail=state))
+        response = monitoring_pb2.TraceRecordResponse(header=self._view.header(partition.group), events=events)
+        if not is_complete:
+            response.incomplete_after.FromMilliseconds(trace.scanned_ms or row.wall_ms)
+        return response
+
+    async def _readers(
+        self, request: monitoring_pb2.TraceRecordRequest, appended_ms: int, context: CallContext
+    ) -> Sequence[monitoring_pb2.RecordEvent]:
+        """The consumer groups that have committed an offset behind the record, as far as the caller may see them. When
+        they read it is not kept: the time of a commit is that of the last one, whatever that was about."""
+        calls, own = self._calls, CallContext.starting(context.within(PART_MS), context.caller)
+        listing = groups_pb2.ListConsumerGroupsRequest()
+        wanted = groups_pb2.TopicPartitions(topic=request.topic, partitions=[request.partition])
+
+        async def committed(name: str) -> Iterable[groups_pb2.CommittedOffset]:
+            asked = groups_pb2.FetchOffsetsRequest(group=name, topics=[wanted])
+            try:
+                answer: groups_pb2.FetchOffsetsResponse = await calls.call(full_name("Groups.FetchOffsets"), asked, own)
+            except RaftmqError:
+                return ()
+            return answer.offsets
+
+        try:
+            listed = await calls.call(full_name("Groups.ListConsumerGroups"), listing, own)
+        except RaftmqError:
+            return ()  # the coordinators do not answer: the rest of the answer is worth having
+        names = [group.group for group in listed.groups[:GROUPS_ASKED]]
+        found = zip(names, await asyncio.gather(*map(committed, names)), strict=True)
+        kind = monitoring_pb2.RECORD_EVENT_KIND_READ
+        events = [
+            tracing.event(appended_ms, kind, name, detail=f"has committed offset {part.offset} by now")
+            for name, offsets in found for part in offsets if part.offset > request.offset
+        ]  # fmt: skip
+        for event in events:
+            event.time_is_unknown = True
+        return events
+
+
+def _add_topic(row: monitoring_pb2.TopicActivity, part: monitoring_pb2.TopicActivity) -> None:
+    for column in (
+        "records", "records_in_per_s", "bytes_in_per_s", "records_out_per_s", "bytes_out_per_s", "under_replicated",
+        "stored_bytes", "counted_partitions",
+    ):  # fmt: skip
+        setattr(row, column, getattr(row, column) + getattr(part, column))
+    if part.slowest_group and part.lag_time.ToMilliseconds() >= row.lag_time.ToMilliseconds():
+        row.slowest_group, row.lag = part.slowest_group, part.lag
+        row.lag_time.CopyFrom(part.lag_time)

@@ -1,0 +1,223 @@
+"""What became of one record, read from the log of its partition and from the groups that read it.
+
+    append ──> the record's entry ──> grants and settlements in the entries behind it ──> how each group has it now
+
+The log has every grant with the worker's name and a secret, and every settlement with the same secret and the offsets
+that it is about. So the two are joined by the secret. Which records a grant led to is not in the log: a delivery that
+no worker has settled shows in the group's present state alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Container, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from raftmq.common.ids import GroupId, LogIndex, QueueId
+from raftmq.core.partition import commands
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.queues.codec import read_settles
+from raftmq.core.partition.queues.commands import (
+    Cancel,
+    Extend,
+    Grant,
+    QueueCommand,
+    QueueOp,
+    Redrive,
+    Reserve,
+    Routed,
+    Settle,
+    SettleKind,
+)
+from raftmq.core.partition.queues.group import OPEN_STATES, QueueGroup, RecordState
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.batch import VERDICTS_VERSION, open_records
+from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.state import PoisonEntry
+from raftmq.errors import OffsetOutOfRange
+from raftmq.node.interfaces import BatchRow
+from raftmq.node.replica.queues.peek import describe
+from raftmq.node.replica.reading import OffsetBounds
+from raftmq.node.replica.snapshots.backup_reader import LogCopies
+from raftmq.v1 import monitoring_pb2, types_pb2
+
+SCAN_S = 3.0
+"""Behind a record from last month there may be millions of entries."""
+SCAN_BYTES = 1024 * 1024
+"""Of one read."""
+
+DROPPED = "dropped from the dead letters"
+MOVED = "dropped from the dead letters, or moved to their topic"
+IN_TRANSACTION = "in a transaction: if that is aborted, it is delivered again"
+
+Kind: TypeAlias = "monitoring_pb2.RecordEventKind.ValueType"
+_KINDS: Mapping[SettleKind, Kind] = {
+    SettleKind.ACK: monitoring_pb2.RECORD_EVENT_KIND_ACKNOWLEDGED,
+    SettleKind.RELEASE: monitoring_pb2.RECORD_EVENT_KIND_RELEASED,
+    SettleKind.RETRY: monitoring_pb2.RECORD_EVENT_KIND_FAILED,
+    SettleKind.PARK: monitoring_pb2.RECORD_EVENT_KIND_PARKED,
+}
+
+
+@dataclass(slots=True)
+class _Lease:
+    worker: str
+    granted_ms: int
+    ends: int
+    """Log tick."""
+    reported: bool = False
+
+
+@dataclass(slots=True)
+class RecordTrace:
+    """Collects what entries say of one record. `leases_ms`: how long each queue group's leases last, by its number;
+    groups that are not in it are gone."""
+
+    offset: int
+    leases_ms: Mapping[int, int]
+    moves_dead_letters: Container[int] = ()
+    """Queue groups that remove dead letters once they are copied to a topic: the log has the same entry for that."""
+    events: list[tuple[int, QueueId, Kind, str, str]] = field(default_factory=list)
+    """(wall milliseconds, queue group, kind, worker, detail)."""
+    scanned_ms: int = 0
+    """Stamp of the last entry that was looked at."""
+    _leases: dict[bytes, _Lease] = field(default_factory=dict)
+
+    def read(self, entries: Iterable[LogEntry]) -> None:
+        for entry in entries:
+            self.scanned_ms = entry.wall_ms
+            for op in _ops(entry):
+                self._note(op, entry)
+
+    def _note(self, op: QueueOp, entry: LogEntry) -> None:
+        match op:
+            case Grant() if op.group in self.leases_ms:
+                ends = entry.log_tick + (op.lease_ms or self.leases_ms[op.group])
+                self._leases[op.secret] = _Lease(op.worker, entry.wall_ms, ends)
+            case Extend() if op.secret in self._leases:
+                lease = self._leases[op.secret]
+                if lease.ends > entry.log_tick:
+                    lease.ends = max(lease.ends, entry.log_tick + op.lease_ms)
+            case Settle() if self.offset in op.offsets and op.group in self.leases_ms:
+                self._settled(op, entry)
+            case Reserve() if self.offset in op.offsets and op.group in self.leases_ms:
+                ack = Settle(op.group, op.lease, op.secret, SettleKind.ACK, (self.offset,), reason=IN_TRANSACTION)
+                self._settled(ack, entry)
+            case Redrive() if self.offset in op.offsets:
+                self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_REDRIVEN)
+            case Cancel() if self.offset == op.offset:
+                self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_CANCELLED)
+            case Routed() if op.remove and self.offset in op.offsets and op.group in self.leases_ms:
+                detail = MOVED if op.group in self.moves_dead_letters else DROPPED
+                self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_CANCELLED, detail=detail)
+
+    def last_detail(self, group: int) -> str:
+        return next((detail for _, queue, _, _, detail in reversed(self.events) if queue == group), "")
+
+    def _settled(self, op: Settle, entry: LogEntry) -> None:
+        lease = self._leases.get(op.secret)
+        worker = "" if lease is None else lease.worker
+        if lease is not None and not lease.reported:
+            lease.reported = True
+            self.events.append(
+                (lease.granted_ms, op.group, monitoring_pb2.RECORD_EVENT_KIND_DELIVERED, worker, "")
+            )  # fmt: skip
+        detail = ": ".join(filter(None, (op.reason, op.error)))
+        if lease is not None and lease.ends <= entry.log_tick:
+            detail = f"{op.kind.name.lower()} came too late: the lease had run out"
+            self._add(entry, op.group, monitoring_pb2.RECORD_EVENT_KIND_FAILED, worker, detail)
+        else:
+            self._add(entry, op.group, _KINDS[op.kind], worker, detail)
+
+    def _add(self, entry: LogEntry, group: QueueId, kind: Kind, worker: str = "", detail: str = "") -> None:
+        self.events.append((entry.wall_ms, group, kind, worker, detail))
+
+
+def _ops(entry: LogEntry) -> Iterator[QueueOp]:
+    try:
+        if entry.kind is EntryKind.COMMAND and entry.version >= commands.QUEUE_VERSION:
+            command = commands.decode(entry.inline, entry.version)
+            if isinstance(command, QueueCommand):
+                yield from command.ops
+        elif entry.kind is EntryKind.DATA and entry.version == VERDICTS_VERSION:
+            yield from read_settles(entry.inline)
+    except (PoisonEntry, ValueError):
+        return  # a replica that applies it says so
+
+
+async def scan(
+    copies: LogCopies, group: GroupId, first: LogIndex, machine: PartitionMachine, trace: RecordTrace
+) -> bool:
+    """Have `trace` read the log from `first` on, for `SCAN_S` at most. Whether it has read all of it."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + SCAN_S
+    last = machine.applied_index
+    while first <= last:
+        if loop.time() >= deadline:
+            return False
+        part = await copies.entries(group, first, last, SCAN_BYTES)
+        entries = part.entries.entries
+        if not entries:
+            return False  # trimmed meanwhile
+        await asyncio.to_thread(trace.read, entries)
+        first = LogIndex(entries[-1].index + 1)
+    return True
+
+
+def found_row(rows: list[BatchRow], offset: int, bounds: OffsetBounds) -> BatchRow:
+    """The batch with the record. Raises OffsetOutOfRange."""
+    for row in rows:
+        if row.base_offset <= offset < row.next_offset and (not row.span or offset in _offsets(row)):
+            return row
+    if offset < bounds.log_start_offset:
+        why = "it was removed, by the topic's retention say"
+    elif offset < bounds.last_stable_offset:
+        why = "it was replaced by a newer record of its key, or its transaction was aborted"
+    else:
+        why = "there is no such record yet"
+    raise OffsetOutOfRange(f"offset {offset}: {why}", field="offset")
+
+
+def _offsets(row: BatchRow) -> set[int]:
+    """Of a batch with gaps."""
+    records = open_records(types_pb2.BatchHeader.FromString(row.header), row.payload)
+    return {row.base_offset + record.offset_delta for record in records}
+
+
+def state_of(machine: PartitionMachine, queue: QueueId, offset: int, now: tuple[int, int]) -> str:
+    """How a queue group has a record now, for people; empty: the group is not in this partition."""
+    group = machine.queues.groups.get(queue)
+    if group is None:
+        return ""
+    if offset < group.start:
+        return "not for this group: it began later"
+    if offset >= group.frontier:
+        return "ready: no worker has asked for it yet"
+    state = next((state for state in OPEN_STATES if next(group.offsets_in(state, offset), None) == offset), None)
+    return "done" if state is None else _described(group, state, offset, now)
+
+
+def _described(group: QueueGroup, state: RecordState, offset: int, now: tuple[int, int]) -> str:
+    (peeked,) = describe(group, state, [offset], now)
+    left_s = (peeked.remaining_ms or 0) // 1000
+    tried = f"; {peeked.failures} of {peeked.attempts} attempts failed" * (peeked.failures > 0)
+    match state:
+        case RecordState.LEASED:
+            until = "until its transaction ends" if peeked.remaining_ms is None else f"for {left_s} s more"
+            return f"with worker {peeked.worker or 'without a name'}, {until}{tried}"
+        case RecordState.PARKED:
+            return f"parked: {': '.join(filter(None, (peeked.reason, peeked.error)))}{tried}"
+        case RecordState.WAITING:
+            return f"waits for an earlier message of its key{tried}"
+        case RecordState.DELAYED:
+            return f"delayed{f' for {left_s} s more' if left_s else ''}{tried}"
+        case _:
+            return f"ready{tried}"
+
+
+def event(wall_ms: int, kind: Kind, group: str = "", worker: str = "", detail: str = "") -> monitoring_pb2.RecordEvent:
+    message = monitoring_pb2.RecordEvent(kind=kind, group=group, worker=worker, detail=detail)
+    message.dropped = kind == monitoring_pb2.RECORD_EVENT_KIND_CANCELLED and detail in (DROPPED, MOVED)
+    message.time.FromMilliseconds(wall_ms)
+    return message

@@ -1,0 +1,83 @@
+"""Plans for exchanges and bindings."""
+
+from __future__ import annotations
+
+from raftmq.common.health.health import count
+from raftmq.errors import UnknownExchange
+from raftmq.node.broker.plans.draft import Asking, Draft, command, unless_changed
+from raftmq.v1 import exchanges_pb2
+
+
+async def declare_exchange(asking: Asking, request: exchanges_pb2.DeclareExchangeRequest) -> Draft:
+    await asking.tried("Exchanges.DeclareExchange", request)
+    kind = exchanges_pb2.ExchangeKind.Name(request.kind).removeprefix("EXCHANGE_KIND_").lower()
+    return Draft(
+        f"The {kind} exchange {request.name} is declared.", "Exchanges.DeclareExchange", [request],
+        f"Exchange {request.name} is declared.",
+        command("exchange declare", request.name, kind=kind, alternate=request.alternate_exchange),
+        [f"What no binding fits goes to {request.alternate_exchange or 'nobody'}."],
+    )  # fmt: skip
+
+
+async def delete_exchange(asking: Asking, request: exchanges_pb2.DeleteExchangeRequest) -> Draft:
+    await asking.allowed("Exchanges.DeleteExchange", request)
+
+    async def look(asking: Asking) -> exchanges_pb2.ExchangeInfo:
+        asked = exchanges_pb2.ListExchangesRequest(names=[request.name])
+        found: list[exchanges_pb2.ExchangeInfo] = (
+            await asking.look_as_node("Exchanges.ListExchanges", asked)
+        ).exchanges
+        if not found:
+            raise UnknownExchange(f"there is no exchange {request.name[:100]!r}", field="name")
+        return found[0]
+
+    exchange = await look(asking)
+    return Draft(
+        f"Exchange {request.name} is deleted, with {count(len(exchange.bindings), 'binding')}.",
+        "Exchanges.DeleteExchange", [request], f"Exchange {request.name} is deleted.",
+        command("exchange delete", request.name, force=request.force),
+        ["Topics and their records stay. Whoever publishes to it gets an error.",
+         *["Bindings of other exchanges that lead to it end, too."] * request.force],
+        guard=unless_changed(look, exchange, "its bindings have changed"),
+    )  # fmt: skip
+
+
+async def bind(asking: Asking, request: exchanges_pb2.BindRequest) -> Draft:
+    await asking.tried("Exchanges.Bind", request)
+    return Draft(
+        f"{_records(request)} go to {_destination(request.binding)} from then on.", "Exchanges.Bind", [request],
+        "The binding is added.", _command("bind", request),
+    )  # fmt: skip
+
+
+async def unbind(asking: Asking, request: exchanges_pb2.UnbindRequest) -> Draft:
+    await asking.allowed("Exchanges.Unbind", request)
+    return Draft(
+        f"{_records(request)} no longer go to {_destination(request.binding)} by this binding.", "Exchanges.Unbind",
+        [request], "The binding is removed.", _command("unbind", request),
+    )  # fmt: skip
+
+
+def _destination(binding: exchanges_pb2.Binding) -> str:
+    return f"topic {binding.topic}" if binding.topic else f"exchange {binding.exchange}"
+
+
+def _headers(binding: exchanges_pb2.Binding) -> list[str]:
+    return [f"{header.name}={header.value.decode(errors='replace')}" for header in binding.headers]
+
+
+def _records(request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
+    binding = request.binding
+    joint = " or " if binding.match == exchanges_pb2.HEADER_MATCH_ANY else " and "
+    fitting = binding.routing_key or joint.join(_headers(binding))
+    return f"Records of {request.exchange}" + (f" that fit {fitting}" if fitting else "")
+
+
+def _command(verb: str, request: exchanges_pb2.BindRequest | exchanges_pb2.UnbindRequest) -> str:
+    """Empty for a binding with a label, which the command cannot name."""
+    binding = request.binding
+    return "" if binding.label else command(
+        f"exchange {verb}", request.exchange, topic=binding.topic, to_exchange=binding.exchange,
+        routing_key=binding.routing_key, header=_headers(binding),
+        match="any" if binding.match == exchanges_pb2.HEADER_MATCH_ANY else None,
+    )  # fmt: skip

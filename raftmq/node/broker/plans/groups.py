@@ -1,0 +1,128 @@
+"""Plans for consumer groups and transactions."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from copy import deepcopy
+from typing import Any
+
+from raftmq.common.health.health import count, duration
+from raftmq.errors import GroupNotEmpty, PreconditionFailed
+from raftmq.node.broker.plans.draft import Asking, Draft, are, command, unless_changed
+from raftmq.v1 import groups_pb2, transactions_pb2
+
+PARTITIONS_SHOWN = 8
+
+
+async def reset_offsets(asking: Asking, request: groups_pb2.ResetOffsetsRequest) -> Draft:
+    request.dry_run = False
+    tried, to = deepcopy(request), request.WhichOneof("to")
+    tried.dry_run = True
+
+    async def moves(asking: Asking) -> Sequence[groups_pb2.ResetOffset]:
+        offsets: Sequence[groups_pb2.ResetOffset] = (await asking.look("Groups.ResetOffsets", tried)).offsets
+        return offsets
+
+    def facts(offsets: Sequence[groups_pb2.ResetOffset]) -> list[object]:
+        """The end moves on, and is pinned instead."""
+        return [(one.partition, one.HasField("before"), one.before, to == "latest" or one.after) for one in offsets]
+
+    async def look(asking: Asking) -> list[object]:
+        return facts(await moves(asking))
+
+    offsets = await moves(asking)
+    known = [one for one in offsets if one.HasField("before")]
+    again = sum(max(0, one.before - one.after) for one in known)
+    skipped = sum(max(0, one.after - one.before) for one in known)
+    effects = [f"{are(again, 'record')} read again"] * (again > 0) + [f"{are(skipped, 'record')} skipped"] * (
+        skipped > 0
+    )
+    lines = [
+        f"partition {one.partition}: {f'{one.before:,}' if one.HasField('before') else 'none'} → {one.after:,}"
+        for one in offsets[:PARTITIONS_SHOWN]
+    ]
+    if len(offsets) > len(lines):
+        lines.append(f"and {count(len(offsets) - len(lines), 'other partition')}")
+    return Draft(
+        f"The offsets of {request.group} in {request.topic.topic} are reset"
+        + (f": {', '.join(effects)}." if effects else "."),
+        "Groups.ResetOffsets", _pinned(request, offsets) if to == "latest" else [request], "The offsets are reset.",
+        _reset_command(request), lines, skipped > 0,
+        unless_changed(look, facts(offsets), "the group has committed, or the records there are others"),
+    )  # fmt: skip
+
+
+def _pinned(
+    request: groups_pb2.ResetOffsetsRequest, offsets: Sequence[groups_pb2.ResetOffset]
+) -> list[groups_pb2.ResetOffsetsRequest]:
+    """A request for each offset, with the partitions that are set to it."""
+    partitions: defaultdict[int, list[int]] = defaultdict(list)
+    for one in offsets:
+        partitions[one.after].append(one.partition)
+    requests = []
+    for offset, numbers in partitions.items():
+        part = deepcopy(request)
+        part.offset = offset
+        part.topic.partitions[:] = numbers
+        requests.append(part)
+    return requests
+
+
+def _reset_command(request: groups_pb2.ResetOffsetsRequest) -> str:
+    place: dict[str, Any]
+    match request.WhichOneof("to"):
+        case "shift":
+            place = {"shift": request.shift}
+        case "offset":
+            place = {"to": request.offset}
+        case "appended_at":
+            place = {"to": request.appended_at.ToJsonString()}
+        case word:
+            place = {"to": word}
+    return command(
+        "group reset", request.group, topic=request.topic.topic, partition=list(request.topic.partitions),
+        metadata=request.metadata, **place,
+    )  # fmt: skip
+
+
+async def delete_consumer_group(asking: Asking, request: groups_pb2.DeleteConsumerGroupRequest) -> Draft:
+    await asking.allowed("Groups.DeleteConsumerGroup", request)
+    asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group, without_lag=True)
+
+    async def look(asking: Asking) -> list[tuple[str, int, int]]:
+        group = await asking.look_as_node("Groups.DescribeConsumerGroup", asked)
+        if group.members:
+            raise GroupNotEmpty(f"group {request.group} has members: stop them first", field="group")
+        return [(part.topic, part.partition, part.committed_offset) for part in group.partitions]
+
+    return Draft(
+        f"Group {request.group} is deleted, with its committed offsets.", "Groups.DeleteConsumerGroup", [request],
+        f"Group {request.group} is deleted.", command("group delete", request.group),
+        ["Records stay. Whoever reads in it again begins anew."], loses_data=True,
+        guard=unless_changed(look, await look(asking), "the group has committed"),
+    )  # fmt: skip
+
+
+async def abort_transaction(asking: Asking, request: transactions_pb2.AbortTransactionRequest) -> Draft:
+    await asking.allowed("Transactions.AbortTransaction", request)
+    asked = transactions_pb2.DescribeTransactionRequest(id=request.id)
+
+    def which(answer: transactions_pb2.DescribeTransactionResponse) -> tuple[int, ...]:
+        one = answer.transaction
+        return one.producer_id, one.producer_epoch, one.state, answer.started_at.ToMilliseconds()
+
+    async def look(asking: Asking) -> tuple[int, ...]:
+        return which(await asking.look_as_node("Transactions.DescribeTransaction", asked))
+
+    described = await asking.look_as_node("Transactions.DescribeTransaction", asked)
+    if described.transaction.state != transactions_pb2.TRANSACTION_STATE_OPEN:
+        raise PreconditionFailed(f"transaction {request.id} is not open", field="id")
+    return Draft(
+        f"Transaction {request.id}, open for {duration(described.transaction.open_for.ToMilliseconds())}, is aborted.",
+        "Transactions.AbortTransaction", [request],
+        lambda answers: "It is aborted." if answers[0].was_open else "It had ended already.",
+        command("transaction abort", request.id),
+        ["Nothing of it counts, readers go on, and its program gets an error."], loses_data=True,
+        guard=unless_changed(look, which(described), "that transaction has ended"),
+    )  # fmt: skip

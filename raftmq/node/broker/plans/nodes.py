@@ -1,0 +1,98 @@
+"""Plans for what moves replicas and leaderships."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from copy import deepcopy
+from typing import Any
+
+from raftmq.common.health.health import count, duration
+from raftmq.errors import PreconditionFailed
+from raftmq.node.broker.plans.draft import Asking, Draft, are, command, unless_changed
+from raftmq.v1 import cluster_pb2
+
+
+async def drain_node(asking: Asking, request: cluster_pb2.DrainNodeRequest) -> Draft:
+    summary = f"Node {request.node_id} is drained, and gets nothing new until it is taken back."
+    return await _operation(asking, "Cluster.DrainNode", request, summary, command("cluster drain", request.node_id))
+
+
+async def add_node(asking: Asking, request: cluster_pb2.AddNodeRequest) -> Draft:
+    peer = f"{request.peer_host}:{request.peer_port}" if request.peer_host else ""
+    summary = f"Node {request.node_id} may hold replicas and lead partitions."
+    line = command("cluster add-node", request.node_id, peer=peer)
+    return await _operation(asking, "Cluster.AddNode", request, summary, line)
+
+
+async def move_replica(asking: Asking, request: cluster_pb2.MoveReplicaRequest) -> Draft:
+    summary = (
+        f"Node {request.to_node_id} takes the place of node {request.from_node_id} in "
+        f"{request.topic}/{request.partition}. Records stay available meanwhile."
+    )
+    line = command(
+        "cluster move-replica", request.topic, request.partition, from_=request.from_node_id, to=request.to_node_id
+    )
+    return await _operation(asking, "Cluster.MoveReplica", request, summary, line)
+
+
+async def balance(asking: Asking, request: cluster_pb2.BalanceRequest) -> Draft:
+    summary = "Replicas and leaderships move until every node has its share."
+    return await _operation(asking, "Cluster.Balance", request, summary, command("cluster balance"))
+
+
+async def _operation(asking: Asking, method: str, request: Any, summary: str, line: str) -> Draft:
+    def moved(plan: cluster_pb2.OperationPlan) -> list[tuple[str, int, int]]:
+        """Where each goes is decided when its turn comes."""
+        return sorted((move.topic, move.partition, move.from_node_id) for move in plan.moves)
+
+    async def look(asking: Asking) -> list[tuple[str, int, int]]:
+        return moved((await asking.tried(method, deepcopy(request))).operation.plan)
+
+    plan = (await asking.tried(method, request)).operation.plan
+    size, time_ms = sum(move.bytes for move in plan.moves), plan.duration.ToMilliseconds()
+    lines = [f"{are(len(plan.moves), 'replica')} moved: {size / 1e6:,.1f} MB, in about {duration(max(1000, time_ms))}."]
+    lines = lines if plan.moves else ["No replica moves."]
+    lines += [
+        f"node {share.node_id}: {share.replicas} → {count(share.replicas_after, 'replica')}, "
+        f"leads {share.leaders} → {share.leaders_after}"
+        for share in plan.shares
+        if (share.replicas, share.leaders) != (share.replicas_after, share.leaders_after)
+    ]
+    guard = unless_changed(look, moved(plan), "other replicas would move by now")
+    return Draft(summary, method, [request], _begun, line, lines, guard=guard)
+
+
+def _begun(answers: Sequence[Any]) -> str:
+    number = answers[0].operation.operation_id
+    return f"Operation {number} has begun." if number else "There was nothing to do."
+
+
+async def transfer_leader(asking: Asking, request: cluster_pb2.TransferLeaderRequest) -> Draft:
+    await asking.allowed("Cluster.TransferLeader", request)
+    what = f"{request.topic}/{request.partition}" if request.topic else "the controller"
+    who = f"Node {request.to_node_id}" if request.to_node_id else "Another node"
+    return Draft(
+        f"{who} leads {what} from then on.", "Cluster.TransferLeader", [request], "Leadership is being handed over.",
+        command("cluster transfer-leader", *filter(None, [request.topic]),
+                partition=request.partition if request.topic else None, to=request.to_node_id or None),
+        ["Clients wait for a moment. A partition goes back to its first replica when that is well."],
+    )  # fmt: skip
+
+
+async def cancel_operation(asking: Asking, request: cluster_pb2.CancelOperationRequest) -> Draft:
+    await asking.allowed("Cluster.CancelOperation", request)
+    number = request.operation_id
+    asked = cluster_pb2.GetOperationRequest(operation_id=number)
+
+    async def runs(asking: Asking) -> bool:
+        answer = await asking.look_as_node("Cluster.GetOperation", asked)
+        return bool(answer.operation.state == cluster_pb2.OPERATION_STATE_RUNNING)
+
+    if not await runs(asking):
+        raise PreconditionFailed(f"operation {number} does not run", field="operation_id")
+    return Draft(
+        f"Operation {number} begins no further step, and takes back those under way where that is possible.",
+        "Cluster.CancelOperation", [request], f"Operation {number} is being cancelled.",
+        command("cluster operations cancel", number), ["What has moved stays where it is."],
+        guard=unless_changed(runs, True, "the operation is over, or is being cancelled"),
+    )  # fmt: skip

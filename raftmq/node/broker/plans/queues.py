@@ -1,0 +1,270 @@
+"""Plans for queue groups and their dead letters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from raftmq.common import grpc_status
+from raftmq.common.health.health import count, numbers
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.errors import AlreadyExists, InvalidArgument, Outcome, PreconditionFailed, Unavailable
+from raftmq.node.broker.monitoring.dead_letters import CHOSEN_MAX
+from raftmq.node.broker.plans.draft import (
+    Asking,
+    Draft,
+    are,
+    command,
+    outdated,
+    parsed,
+    setting_lines,
+    unless_changed,
+)
+from raftmq.node.broker.queues.admin import OFFSETS_MAX
+from raftmq.node.broker.queues.groups import QueueGroupMethods, settings_to_proto
+from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
+from raftmq.v1 import monitoring_pb2, plans_pb2, queue_pb2
+
+CAUSES_SHOWN = 3
+
+# -- groups ------------------------------------------------------------------------------------------------------------
+
+
+async def create_queue_group(asking: Asking, change: plans_pb2.QueueGroupChange) -> Draft:
+    values: dict[str, Any] = parsed(QUEUE_GROUP_SETTINGS, change.settings)
+    settings = QueueSettings(**values)
+    request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group, settings=settings_to_proto(settings))
+    await asking.tried("Queue.SetGroup", request)
+    look = partial(_identity, change.topic, change.group)
+    if await look(asking) is not None:
+        raise AlreadyExists(f"topic {change.topic} has a queue group {change.group} already", field="group")
+    begin = "with the first record" if settings.start == "earliest" else "with the records that come from now on"
+    losses = _losses(QueueSettings(), settings)
+    return Draft(
+        f"Topic {change.topic} gets the queue group {change.group}, which begins {begin}.", "Queue.SetGroup",
+        [request], f"Queue group {change.group} is created.", _set_command(change, values),
+        [*setting_lines(QUEUE_GROUP_SETTINGS, values), *losses], bool(losses),
+        unless_changed(look, None, "somebody else has created the group"),
+    )  # fmt: skip
+
+
+async def alter_queue_group(asking: Asking, change: plans_pb2.QueueGroupChange) -> Draft:
+    values: dict[str, Any] = parsed(QUEUE_GROUP_SETTINGS, change.settings)
+    request = queue_pb2.SetGroupRequest(topic=change.topic, group=change.group)
+    await asking.allowed("Queue.SetGroup", request)
+    if not values:
+        raise InvalidArgument("nothing would change: name a setting", field="settings")
+    group = _group(asking, change.topic, change.group)
+    after = replace(group.settings, **values)
+    request.settings.CopyFrom(settings_to_proto(after))
+    request.expected_version = group.version
+    await asking.tried("Queue.SetGroup", request)
+    summary, outcome = f"Queue group {group.name} is altered while it is in use.", "The settings hold."
+    if values == {"paused": True}:
+        summary = f"Workers of {group.name} get no further messages. They may finish what they have."
+        outcome = f"{group.name} is paused."
+    elif values == {"paused": False}:
+        summary, outcome = f"Workers of {group.name} get messages again.", f"{group.name} is resumed."
+    losses = _losses(group.settings, after)
+    return Draft(
+        summary, "Queue.SetGroup", [request], outcome, _set_command(change, values),
+        [*setting_lines(QUEUE_GROUP_SETTINGS, values, group.settings), *losses], bool(losses),
+        _the_same(change.topic, group),
+    )  # fmt: skip
+
+
+def _losses(before: QueueSettings, after: QueueSettings) -> list[str]:
+    losses = []
+    if after.retention not in ("log", before.retention):
+        losses.append("Records that groups are done with are removed from the topic.")
+    if after.at_end == "drop" != before.at_end:
+        losses.append("Messages that fail too often are dropped, and become no dead letters.")
+    is_new = (after.message_ttl_ms, after.at_expiry) != (before.message_ttl_ms, before.at_expiry)
+    if is_new and after.message_ttl_ms and after.at_expiry == "drop":
+        losses.append("Messages that wait for longer than message_ttl_ms are dropped, also those that are there.")
+    if after.at_overflow == "drop" and after.depth and not after.depth.holds_back and after.depth != before.depth:
+        losses.append("Messages beyond the depth are dropped.")
+    return losses
+
+
+def _set_command(change: plans_pb2.QueueGroupChange, values: dict[str, Any]) -> str:
+    return command("queue set", change.topic, change.group, *QUEUE_GROUP_SETTINGS.words(values))
+
+
+async def delete_queue_group(asking: Asking, queue: monitoring_pb2.QueueSubject) -> Draft:
+    request = queue_pb2.DeleteGroupRequest(topic=queue.topic, group=queue.group)
+    await asking.allowed("Queue.DeleteGroup", request)
+    group = _group(asking, queue.topic, queue.group)
+    return Draft(
+        f"Queue group {group.name} is deleted: what it has done, and its dead letters, are forgotten.",
+        "Queue.DeleteGroup", [request], f"Queue group {group.name} is deleted.",
+        command("queue delete", queue.topic, queue.group),
+        ["The records stay in the topic. Workers that go on make the group anew, with the default settings."],
+        loses_data=True, guard=_the_same(queue.topic, group),
+    )  # fmt: skip
+
+
+async def close_breaker(asking: Asking, request: queue_pb2.ResumeGroupRequest) -> Draft:
+    await asking.allowed("Queue.ResumeGroup", request)
+    group = _group(asking, request.topic, request.group)
+
+    def outcome(answers: Sequence[queue_pb2.ResumeGroupResponse]) -> str:
+        for failure in answers[0].failures:
+            raise grpc_status.from_message(failure.error)
+        return "The circuit breaker is closed."
+
+    return Draft(
+        f"Workers of {group.name} get messages again at once, before the breaker's pause is over.",
+        "Queue.ResumeGroup", [request], outcome,
+        command("queue resume", request.topic, request.group, partition=list(request.partitions)),
+    )  # fmt: skip
+
+
+async def purge(asking: Asking, request: queue_pb2.PurgeRequest) -> Draft:
+    await asking.allowed("Queue.Purge", request)
+    group = _group(asking, request.topic, request.group)
+    asked = queue_pb2.DescribeGroupRequest(topic=request.topic, group=request.group, partitions=request.partitions)
+    parts = (await asking.look_as_node("Queue.DescribeGroup", asked)).partitions
+    waiting = sum(part.ready + part.waiting + part.delayed + part.unseen for part in parts)
+    return Draft(
+        f"All messages that wait for {group.name} are purged: {waiting:,} now, and those that come until then.",
+        "Queue.Purge", [request], lambda answers: f"{are(answers[0].purged, 'message')} purged.",
+        command("queue purge", request.topic, request.group, partition=list(request.partitions)),
+        ["Dead letters stay, and what workers have. Other groups notice nothing."], loses_data=True,
+        guard=_the_same(request.topic, group),
+    )  # fmt: skip
+
+
+def _group(asking: Asking, topic: str, name: str) -> QueueGroupRecord:
+    return QueueGroupMethods(asking.view).group(topic, name)
+
+
+async def _identity(topic: str, name: str, asking: Asking) -> tuple[int, int] | None:
+    group = asking.view.cluster.queue_groups.known(topic, name)
+    return None if group is None else (group.id, group.version)
+
+
+def _the_same(topic: str, group: QueueGroupRecord) -> Any:
+    why = f"queue group {group.name} was altered, or made anew"
+    return unless_changed(partial(_identity, topic, group.name), (group.id, group.version), why)
+
+
+# -- dead letters ------------------------------------------------------------------------------------------------------
+
+
+async def redrive(asking: Asking, change: plans_pb2.LettersChange) -> Draft:
+    await asking.allowed("Queue.Redrive", queue_pb2.RedriveRequest(topic=change.topic, group=change.group))
+    counted = await _counted(asking, change, redrivable=True)
+    requests = _pinned(queue_pb2.RedriveRequest, change, counted)
+    number = sum(request.max_messages for request in requests)
+    details = _details(counted, counted.total - counted.looping - number)
+    if counted.looping:
+        details.append(f"{are(counted.looping, 'other')} left: delivered again as often as redrives_max allows.")
+    return Draft(
+        f"{are(number, 'dead letter')} delivered again to {change.group}, with new attempts.", "Queue.Redrive",
+        requests, partial(_outcome, "redriven", "delivered again", number), _command("redrive", change, counted),
+        details, guard=partial(_still_parked, requests),
+    )  # fmt: skip
+
+
+async def drop(asking: Asking, change: plans_pb2.LettersChange) -> Draft:
+    await asking.allowed("Queue.DropParked", queue_pb2.DropParkedRequest(topic=change.topic, group=change.group))
+    counted = await _counted(asking, change, redrivable=False)
+    requests = _pinned(queue_pb2.DropParkedRequest, change, counted)
+    number = sum(request.max_messages for request in requests)
+    return Draft(
+        f"{are(number, 'dead letter')} dropped from {change.group}, for good. Other groups notice nothing.",
+        "Queue.DropParked", requests, partial(_outcome, "dropped", "dropped", number),
+        _command("drop", change, counted), _details(counted, counted.total - number), loses_data=True,
+        guard=partial(_still_parked, requests),
+    )  # fmt: skip
+
+
+async def _counted(
+    asking: Asking, change: plans_pb2.LettersChange, *, redrivable: bool
+) -> monitoring_pb2.CountDeadLettersResponse:
+    request = monitoring_pb2.CountDeadLettersRequest(
+        topic=change.topic, group=change.group, partition=_partition(change),
+        filter=change.filter, max_chosen=min(change.max_messages or CHOSEN_MAX, CHOSEN_MAX), redrivable=redrivable,
+    )  # fmt: skip
+    counted: monitoring_pb2.CountDeadLettersResponse = await asking.look_as_node("Monitoring.CountDeadLetters", request)
+    if counted.silent_partitions:
+        raise Unavailable(f"partitions {numbers(counted.silent_partitions, ', ')} do not answer: choose one that does")
+    if not counted.chosen:
+        looping = f": {are(counted.looping, 'dead letter')} at the group's redrives_max" * (counted.looping > 0)
+        raise PreconditionFailed(f"there is no dead letter to do that with{looping}", field="filter")
+    if not asking.may("Monitoring.CountDeadLetters", request):
+        del counted.causes[:]  # errors may quote records
+    return counted
+
+
+def _partition(change: plans_pb2.LettersChange) -> int | None:
+    return change.partition if change.HasField("partition") else None
+
+
+def _pinned(
+    kind: type[Any], change: plans_pb2.LettersChange, counted: monitoring_pb2.CountDeadLettersResponse
+) -> list[Any]:
+    """Requests for the chosen letters and no others: by offset, and not where one is parked anew by then."""
+    requests = []
+    for chosen in counted.chosen:
+        for first in range(0, len(chosen.offsets), OFFSETS_MAX):
+            offsets = chosen.offsets[first : first + OFFSETS_MAX]
+            request = kind(
+                topic=change.topic, group=change.group, partition=chosen.partition, max_messages=len(offsets)
+            )
+            request.filter.offsets.extend(offsets)
+            request.filter.parked_before.FromMilliseconds(chosen.last_parked.ToMilliseconds() + 1)
+            requests.append(request)
+    return requests
+
+
+async def _still_parked(requests: Sequence[Any], asking: Asking) -> None:
+    gone = 0
+    for request in requests:
+        pinned = monitoring_pb2.LetterFilter(offsets=request.filter.offsets, parked_before=request.filter.parked_before)
+        asked = monitoring_pb2.CountDeadLettersRequest(
+            topic=request.topic, group=request.group, partition=request.partition, filter=pinned
+        )
+        gone += request.max_messages - (await asking.look_as_node("Monitoring.CountDeadLetters", asked)).total
+    if gone:
+        raise outdated(f"somebody has delivered again, or dropped, {count(gone, 'dead letter')} of it")
+
+
+def _details(counted: monitoring_pb2.CountDeadLettersResponse, beyond: int) -> list[str]:
+    """`beyond`: letters that fit, and that the plan has no room for."""
+    shown = counted.causes[:CAUSES_SHOWN]
+    lines = [
+        f"{cause.count:,} × {cause.reason or 'no reason'}: {cause.error[:200] or 'no error text'}" for cause in shown
+    ]
+    if shown and (others := counted.total - sum(cause.count for cause in shown)):
+        lines.append(f"{others:,} of other causes")
+    return [*lines, f"{are(beyond, 'other')} left for another plan."] if beyond else lines
+
+
+def _outcome(column: str, done: str, planned: int, answers: Sequence[Any]) -> str:
+    parts = [part for answer in answers for part in answer.partitions]
+    number = sum(getattr(part, column) for part in parts)
+    for part in parts:
+        if part.HasField("error"):
+            error = grpc_status.from_message(part.error)
+            error.outcome = Outcome.UNKNOWN
+            raise error
+    fewer = f" The other {planned - number:,} changed meanwhile." * (number < planned)
+    return f"{are(number, 'dead letter')} {done}.{fewer}"
+
+
+def _command(verb: str, change: plans_pb2.LettersChange, counted: monitoring_pb2.CountDeadLettersResponse) -> str:
+    """Empty where the options of the command cannot say which letters are meant."""
+    wanted = change.filter
+    is_exact = wanted.HasField("error") or (wanted.HasField("reason") and not wanted.reason)
+    if is_exact or wanted.HasField("parked_after") or wanted.HasField("parked_before"):
+        return ""
+    most = max(len(chosen.offsets) for chosen in counted.chosen)
+    return command(
+        f"queue {verb}", change.topic, change.group, partition=_partition(change),
+        offset=list(wanted.offsets), reason=wanted.reason, error_contains=wanted.error_contains,
+        max=most if most > 1_000 or change.max_messages else None,
+    )  # fmt: skip

@@ -1,0 +1,163 @@
+"""The methods of ``raftmq.v1.Plans``, and the plans that this node keeps."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from raftmq.common.ids import NodeId
+from raftmq.errors import (
+    InvalidArgument,
+    NotFound,
+    Outcome,
+    RaftmqError,
+    UnexpectedVersion,
+    UnknownPlan,
+)
+from raftmq.node.broker.cluster_service import OtherNodes
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
+from raftmq.node.broker.plans import exchanges, groups, nodes, queues, topics
+from raftmq.node.broker.plans.draft import Asking, Draft, outdated
+from raftmq.node.broker.view import MetadataView
+from raftmq.v1 import plans_pb2
+
+KEPT_S = 15 * 60
+PLANS_MAX = 200
+"""Of one node. The largest, with 100,000 dead letters, takes a megabyte."""
+REQUEST_BYTES_MAX = 128 * 1024
+APPLY_MS = 120_000
+"""A plan that has begun goes on, whether its caller waits or not."""
+_ID = re.compile(r"([0-9]{1,9})-[0-9a-f]{12}")
+
+MAKERS: Mapping[str, Callable[[Asking, Any], Awaitable[Draft]]] = {
+    maker.__name__: maker
+    for maker in (
+        topics.create_topic, topics.alter_topic, topics.delete_topic,
+        queues.create_queue_group, queues.alter_queue_group, queues.delete_queue_group, queues.close_breaker,
+        queues.purge, queues.redrive, queues.drop,
+        groups.reset_offsets, groups.delete_consumer_group, groups.abort_transaction,
+        exchanges.declare_exchange, exchanges.delete_exchange, exchanges.bind, exchanges.unbind,
+        nodes.drain_node, nodes.add_node, nodes.move_replica, nodes.transfer_leader, nodes.balance,
+        nodes.cancel_operation,
+    )
+}  # fmt: skip
+"""By the field of ``MakePlanRequest.change``."""
+
+
+@dataclass(slots=True)
+class _Kept:
+    draft: Draft
+    owner: str
+    expires: float
+    applied: asyncio.Task[str | RaftmqError] | None = None
+
+
+class PlanService:
+    def __init__(self, view: MetadataView, nodes: OtherNodes, calls: CallDispatcher) -> None:
+        self._view = view
+        self._nodes = nodes
+        self._calls = calls
+        self._plans: dict[str, _Kept] = {}
+        """The oldest first."""
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Plans.MakePlan": MethodHandler(self.make, reads=True),
+            "Plans.ApplyPlan": MethodHandler(self.apply, reads=False, target=self._keeper),
+        }
+
+    def _owner(self, context: CallContext) -> str:
+        """Without permissions everybody is the same."""
+        return "" if self._calls.authorizer is None else context.caller.name
+
+    async def make(self, request: plans_pb2.MakePlanRequest, context: CallContext) -> plans_pb2.MakePlanResponse:
+        kind = request.WhichOneof("change")
+        if kind is None:
+            raise InvalidArgument("is required", field="change")
+        if request.ByteSize() > REQUEST_BYTES_MAX:
+            raise InvalidArgument(f"has more than {REQUEST_BYTES_MAX} bytes", field="change")
+        try:
+            draft = await MAKERS[kind](Asking(self._view, self._calls, context), getattr(request, kind))
+        except RaftmqError as error:
+            error.outcome = Outcome.NOT_APPLIED
+            raise
+        plan = plans_pb2.Plan(
+            plan_id=self._keep(draft, self._owner(context)), summary=draft.summary, details=draft.details,
+            loses_data=draft.loses_data, command=draft.command, expires_in=milliseconds(1000 * KEPT_S),
+        )  # fmt: skip
+        return plans_pb2.MakePlanResponse(header=self._view.controller_header(), plan=plan)
+
+    def _keep(self, draft: Draft, owner: str) -> str:
+        """Its id. Where there is no room, whoever has the most plans loses the oldest."""
+        now = asyncio.get_running_loop().time()
+        self._plans = {name: kept for name, kept in self._plans.items() if kept.expires > now}
+        if len(self._plans) >= PLANS_MAX:
+            ((most, _),) = Counter(kept.owner for kept in self._plans.values()).most_common(1)
+            del self._plans[next(name for name, kept in self._plans.items() if kept.owner == most)]
+        name = f"{self._view.cluster.node_id}-{secrets.token_hex(6)}"
+        self._plans[name] = _Kept(draft, owner, now + KEPT_S)
+        return name
+
+    def _keeper(self, request: plans_pb2.ApplyPlanRequest) -> AtNode | None:
+        found = _ID.fullmatch(request.plan_id)
+        if found is None:
+            raise InvalidArgument("is no id of a plan, such as 2-9f41c07be3a5", field="plan_id")
+        node = NodeId(int(found[1]))
+        return AtNode(node) if node != self._view.cluster.node_id and node in self._nodes.with_me() else None
+
+    async def apply(self, request: plans_pb2.ApplyPlanRequest, context: CallContext) -> plans_pb2.ApplyPlanResponse:
+        kept = self._plans.get(request.plan_id)
+        if kept is None or kept.owner != self._owner(context) or kept.expires <= asyncio.get_running_loop().time():
+            raise UnknownPlan(
+                f"there is no plan {request.plan_id}: plans are kept for {KEPT_S // 60} minutes, for their makers, "
+                "while their node runs",
+                field="plan_id",
+            )
+        response = plans_pb2.ApplyPlanResponse(header=self._view.controller_header())
+        if request.validate_only:
+            await _check(kept.draft, Asking(self._view, self._calls, context))
+            return response
+        if kept.applied is None:
+            asking = Asking(self._view, self._calls, CallContext.starting(APPLY_MS, context.caller))
+            kept.applied = asyncio.create_task(_carry_out(kept.draft, asking), name="plan")
+        outcome = await asyncio.shield(kept.applied)
+        if isinstance(outcome, RaftmqError):
+            if outcome.outcome is Outcome.NOT_APPLIED:
+                kept.applied = None  # it may be tried again
+            raise outcome
+        response.outcome = outcome
+        return response
+
+
+async def _check(draft: Draft, asking: Asking) -> None:
+    for request in draft.requests:
+        await asking.allowed(draft.method, request)
+    if draft.guard is not None:
+        try:
+            await draft.guard(asking)
+        except (NotFound, UnexpectedVersion) as error:
+            raise outdated(error.message) from None
+
+
+async def _carry_out(draft: Draft, asking: Asking) -> str | RaftmqError:
+    answers: list[Any] = []
+    try:
+        await _check(draft, asking)
+        for request in draft.requests:
+            answers.append(await asking.change(draft.method, request))  # noqa: PERF401  they count after an error
+        return draft.outcome if isinstance(draft.outcome, str) else draft.outcome(answers)
+    except UnexpectedVersion as error:
+        return outdated(error.message)
+    except RaftmqError as error:
+        if answers:
+            error.outcome = Outcome.UNKNOWN
+            error.message = f"{len(answers)} of the plan's {len(draft.requests)} steps were made: {error.message}"
+        return error

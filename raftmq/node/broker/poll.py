@@ -1,0 +1,244 @@
+"""Poll: what a member of a consumer group reads next, from any of its partitions that has records.
+
+    FetchOffsets   the group's coordinator   what the member may read, and the offsets that the group has committed
+    ListOffsets    the partitions' leaders   where there is more
+    CommitOffsets  the group's coordinator   where the group begins, if it has committed nothing yet
+    Fetch          one of them               the records
+
+The node that was asked keeps nothing of it between two calls. The coordinator refuses a caller that is no longer a
+member, each time, so that it gets no records that another member reads now."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from random import Random
+
+from raftmq.common.auth.callers import NODE
+from raftmq.common.frozen import frozen
+from raftmq.core.metadata.features import TRANSACTIONS
+from raftmq.errors import (
+    DataLoss,
+    NotFound,
+    NotReady,
+    OffsetOutOfRange,
+    PreconditionFailed,
+    RaftmqError,
+    UnknownMember,
+    UnknownTopic,
+)
+from raftmq.node.broker.broker_service import LIST_OFFSETS
+from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fan_out import Answers
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest
+from raftmq.node.broker.fetch import FETCH, limits, max_wait_ms
+from raftmq.node.broker.groups import check_poll
+from raftmq.node.broker.view import MetadataView
+from raftmq.v1 import broker_pb2, groups_pb2
+
+COMMITTED = "/raftmq.v1.Groups/FetchOffsets"
+COMMIT = "/raftmq.v1.Groups/CommitOffsets"
+LIMIT_MS = 10_000
+"""For everything but the wait for records."""
+LOOK_AGAIN_MS = 1_000
+"""How often to see whether a partition without a leader has one now, while nothing comes from the others."""
+
+
+@frozen
+class ReadPosition:
+    """Where a partition is to be read."""
+
+    topic: str
+    topic_id: int
+    partition: int
+    offset: int
+    has_more: bool
+    missed: int = 0
+    """Records that were removed before the group had read them."""
+
+
+class PollMethod:
+    def __init__(self, view: MetadataView, calls: CallDispatcher, rng: Random) -> None:
+        self._view = view
+        self._calls = calls
+        self._rng = rng
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {"Groups.Poll": MethodHandler(self.poll, reads=True)}
+
+    async def poll(self, request: groups_pb2.PollRequest, context: CallContext) -> groups_pb2.PollResponse:
+        check_poll(request)
+        fetch = broker_pb2.FetchRequest(max_bytes=request.max_bytes, max_wait=request.max_wait, plain_records=True)
+        limits(fetch)
+        wait_ms = max_wait_ms(fetch)
+        positions, are_all = await self._positions(request, context.narrowed(LIMIT_MS))
+        waiting = context.narrowed(context.wait_ms(wait_ms))
+        while not are_all and waiting.remaining_ms > LOOK_AGAIN_MS:
+            fetch.max_wait.FromMilliseconds(LOOK_AGAIN_MS)
+            answer = await self._fetch(positions, fetch, context)
+            if answer.records:
+                return answer
+            positions, are_all = await self._positions(request, context.narrowed(LIMIT_MS))
+        fetch.max_wait.FromMilliseconds(waiting.remaining_ms)
+        return await self._fetch(positions, fetch, context)
+
+    # -- where to read -----------------------------------------------------------------------------------------------
+
+    async def _positions(
+        self, request: groups_pb2.PollRequest, context: CallContext
+    ) -> tuple[Sequence[ReadPosition], bool]:
+        """Of each partition that the member has and that has a leader; and whether these are all that it has. Where a
+        transaction is about to replace the offset at which the member would begin, it waits for the end."""
+        wanted = groups_pb2.FetchOffsetsRequest(
+            group=request.group,
+            member_id=request.member_id,
+            member_epoch=request.member_epoch,
+            despite_transactions=True,
+        )
+        # Asked as this cluster: to a user, positions in topics that are hidden for a moment would not exist.
+        group = await self._calls.call(COMMITTED, wanted, replace(context, caller=NODE))
+        ids = {topic.topic: topic.topic_id for topic in group.assigned}
+        known = [position for position in request.positions if position.topic_id in (0, ids.get(position.topic))]
+        starts = {(offset.topic, offset.partition): offset.offset for offset in (*group.offsets, *known)}
+        assigned = _certain(group, known) if group.in_doubt else group.assigned
+        positions = await self._bounded(assigned, starts, context)
+        new = [position for position in positions if (position.topic, position.partition) not in starts]
+        if new:
+            refused = await self._begin(request, new, context)
+            positions = [position for position in positions if (position.topic, position.partition) not in refused]
+        return positions, len(positions) == sum(len(topic.partitions) for topic in group.assigned)
+
+    async def _begin(
+        self, request: groups_pb2.PollRequest, new: Sequence[ReadPosition], context: CallContext
+    ) -> set[tuple[str, int]]:
+        """Commit where the group begins, so that the next reader of these partitions begins there too, and nothing of
+        it is removed. Returns the partitions of which the coordinator refuses an offset."""
+        commit = groups_pb2.CommitOffsetsRequest(
+            group=request.group, member_id=request.member_id, member_epoch=request.member_epoch
+        )
+        for position in new:
+            commit.offsets.add(
+                topic=position.topic, partition=position.partition, offset=position.offset, topic_id=position.topic_id
+            )
+        try:
+            answer = await self._calls.call(COMMIT, commit, context)
+        except UnknownMember:
+            raise
+        except (PreconditionFailed, NotFound):
+            return {(position.topic, position.partition) for position in new}  # each of them, for one reason
+        return {(refusal.topic, refusal.partition) for refusal in answer.refused}
+
+    async def _bounded(
+        self, assigned: Iterable[groups_pb2.TopicPartitions], starts: dict[tuple[str, int], int], context: CallContext
+    ) -> list[ReadPosition]:
+        """`starts` within the bounds of the partitions, without those whose leaders do not answer at once."""
+        calls, at_once = self._calls, replace(context, patient=False)
+        requests: list[SubRequest] = []
+        for partition in assigned:
+            request = broker_pb2.ListOffsetsRequest(
+                topic=partition.topic,
+                topic_id=partition.topic_id,
+                partitions=partition.partitions,
+                as_far_as_known=True,
+            )
+            try:
+                requests.append(SubRequest(request, target=calls.find(LIST_OFFSETS, request, at_once)))
+            except (UnknownTopic, NotReady):
+                continue  # deleted just now; or created, and this node has yet to hear of it
+
+        is_told = self._view.cluster.image.cluster_version >= TRANSACTIONS  # by older nodes it is not
+
+        def merge(answers: Answers[SubRequest, broker_pb2.ListOffsetsResponse]) -> list[ReadPosition]:
+            positions = []
+            for part, answer in answers:
+                topic, topic_id = part.request.topic, part.request.topic_id
+                for partition in () if isinstance(answer, RaftmqError) else answer.partitions:
+                    start = starts.get((topic, partition.partition), partition.group_start_offset)
+                    offset = max(start, partition.log_start_offset)
+                    end = partition.last_stable_offset if is_told else partition.high_watermark
+                    has_more = not end <= offset <= partition.high_watermark
+                    positions.append(
+                        ReadPosition(topic, topic_id, partition.partition, offset, has_more, offset - start)
+                    )
+            return positions
+
+        found: list[ReadPosition] = await calls.fan_out(LIST_OFFSETS, FanOut(requests, merge, LIMIT_MS), at_once)
+        return found
+
+    # -- reading -----------------------------------------------------------------------------------------------------
+
+    async def _fetch(
+        self, positions: Sequence[ReadPosition], fetch: broker_pb2.FetchRequest, context: CallContext
+    ) -> groups_pb2.PollResponse:
+        """Records from one of `positions`, as soon as there are any."""
+        # Drawn at random: if one partition always came first, the others would wait as long as it has records.
+        due = [position for position in positions if position.has_more]
+        self._rng.shuffle(due)
+        for position in due:
+            answer = await self._fetch_any([position], fetch, context, 0)
+            if answer.records:
+                return answer  # else there are ends of transactions, and what was aborted
+        wait_ms = min(fetch.max_wait.ToMilliseconds(), context.wait_ms(CALL_MAX_MS))
+        if not positions:
+            await asyncio.sleep(wait_ms / 1000)
+            return self._merge([])
+        return await self._fetch_any(positions, fetch, context, wait_ms)
+
+    async def _fetch_any(
+        self, positions: Sequence[ReadPosition], fetch: broker_pb2.FetchRequest, context: CallContext, wait_ms: int
+    ) -> groups_pb2.PollResponse:
+        requests = []
+        for position in positions:
+            request = broker_pb2.FetchRequest(
+                topic=position.topic, topic_id=position.topic_id, partition=position.partition, offset=position.offset
+            )
+            request.MergeFrom(fetch)
+            request.max_wait.FromMilliseconds(wait_ms)
+            requests.append(SubRequest(request, position))
+        plan = FanOut(requests, self._merge, CALL_MAX_MS, until=_has_records)
+        response: groups_pb2.PollResponse = await self._calls.fan_out(FETCH, plan, context)
+        return response
+
+    def _merge(self, answers: Answers[SubRequest, broker_pb2.FetchResponse]) -> groups_pb2.PollResponse:
+        """The records of one partition; none where all are at their end. Raises an error where each fetch has one."""
+        response = groups_pb2.PollResponse(header=self._view.header())
+        errors: list[RaftmqError] = []
+        for part, answer in answers:
+            position: ReadPosition = part.about
+            if isinstance(answer, UnknownTopic):
+                continue  # deleted just now
+            if isinstance(answer, RaftmqError):
+                if isinstance(answer, OffsetOutOfRange | DataLoss):
+                    answer.metadata |= {"topic": position.topic, "partition": str(position.partition)}
+                errors.append(answer)
+            elif answer.records:
+                response.next.topic, response.next.partition = position.topic, position.partition
+                response.next.offset, response.next.topic_id = answer.next_offset, position.topic_id
+                response.records.MergeFrom(answer.records)
+                response.missed = position.missed
+                return response
+        if errors and len(errors) == len(answers):
+            raise errors[0]
+        return response
+
+
+def _certain(
+    group: groups_pb2.FetchOffsetsResponse, known: Iterable[groups_pb2.OffsetToCommit]
+) -> list[groups_pb2.TopicPartitions]:
+    """What is assigned, without the partitions that are in doubt; but for `known` ones, which the member reads already:
+    the transaction may be its own."""
+    doubtful = {(topic.topic_id, number) for topic in group.in_doubt for number in topic.partitions}
+    ids = {topic.topic: topic.topic_id for topic in group.assigned}
+    doubtful -= {(ids.get(position.topic, 0), position.partition) for position in known}
+    certain: list[groups_pb2.TopicPartitions] = []
+    for topic in group.assigned:
+        numbers = [number for number in topic.partitions if (topic.topic_id, number) not in doubtful]
+        if numbers:  # none would be all
+            certain.append(groups_pb2.TopicPartitions(topic=topic.topic, topic_id=topic.topic_id, partitions=numbers))
+    return certain
+
+
+def _has_records(answer: broker_pb2.FetchResponse | RaftmqError) -> bool:
+    return not isinstance(answer, RaftmqError) and bool(answer.records)

@@ -1,0 +1,487 @@
+"""What operators do with queues: describe groups, look at messages, redrive, purge, seek, resume, cancel, find keys.
+
+Each partition's leader answers for its own partition; a request for several is split, and the answers are merged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from copy import deepcopy
+from functools import partial
+from typing import Any
+
+from google.protobuf.message import Message
+
+from raftmq.common import grpc_status
+from raftmq.common.ids import Offset, QueueId
+from raftmq.core.metadata.features import PARKINGS_NAMED
+from raftmq.core.metadata.image import PartitionRecord, TopicRecord
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Refused, Resume, Seek, Sought
+from raftmq.core.partition.queues.group import QueueCounter, RecordState
+from raftmq.errors import InvalidArgument, Outcome, RaftmqError, UnknownQueueGroup
+from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
+from raftmq.node.broker.dispatch.fan_out import Answers, MergeAnswers, answered, complete, is_error, never
+from raftmq.node.broker.dispatch.fan_out import partial as partial_answers
+from raftmq.node.broker.dispatch.fields import (
+    OFFSET_MAX,
+    duration_ms,
+    expect_at_most,
+    expect_named,
+    expect_set,
+    milliseconds,
+    timestamp_ms,
+)
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.peek import ParkedFilter, Peeked, PeekRequest, RedriveRequest
+from raftmq.node.replica.queues.requests import GroupDepth
+from raftmq.v1 import queue_pb2
+
+LIMIT_MS = 10_000
+PEEK_DEFAULT, PEEK_MAX = 100, 1_000
+REDRIVE_DEFAULT, REDRIVE_MAX = 1_000, 100_000
+REDRIVE_LIMIT_MS = 30_000
+OFFSETS_MAX = 10_000
+
+KEYS_MAX = 1_000
+KEYS_BYTES_MAX = 16 * 1024 * 1024
+"""Of the requests to all partitions together, each of which has all the keys."""
+
+STATES = {
+    queue_pb2.MessageState.Value(f"MESSAGE_STATE_{state.name}"): state
+    for state in (RecordState.READY, RecordState.LEASED, RecordState.DELAYED, RecordState.PARKED)
+}
+
+
+class QueueAdminMethods:
+    """The methods that operators call, rather than workers."""
+
+    def __init__(self, view: MetadataView, groups: QueueGroupMethods) -> None:
+        self._view = view
+        self._groups = groups
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Queue.DescribeGroup": MethodHandler(self.describe, reads=True, target=self._describe_target),
+            "Queue.FindProcessedKeys": MethodHandler(self.find_processed, reads=True, target=self._processed_target),
+            "Queue.Peek": MethodHandler(self.peek, reads=True, target=self._peek_target),
+            "Queue.Redrive": MethodHandler(self.redrive, reads=False, target=self._redrive_target),
+            "Queue.DropParked": MethodHandler(self.drop_parked, reads=False, target=self._drop_target),
+            "Queue.Purge": MethodHandler(self.purge, reads=False, target=self._purge_target),
+            "Queue.SeekGroup": MethodHandler(self.seek, reads=False, target=self._seek_target),
+            "Queue.ResumeGroup": MethodHandler(self.resume, reads=False, target=self._resume_target),
+            "Queue.CancelScheduled": MethodHandler(self.cancel, reads=False, target=self._cancel_target),
+        }
+
+    # -- describe ----------------------------------------------------------------------------------------------------
+
+    def _describe_target(self, request: queue_pb2.DescribeGroupRequest) -> Responders:
+        topic = self._view.topic(request.topic)
+        self._known_group(request)
+        wanted = self._view.partitions(topic, request.partitions)
+        return _split(request, wanted, LIMIT_MS, self._merge_described, until=is_error)
+
+    async def describe(
+        self, request: queue_pb2.DescribeGroupRequest, context: CallContext
+    ) -> queue_pb2.DescribeGroupResponse:
+        """How many records of a partition are in which state."""
+        partition, record, group = await self._leader(request)
+        depth = await group.counted(context.within(LIMIT_MS))
+        response = queue_pb2.DescribeGroupResponse(
+            header=self._view.header(partition.group), group=self._groups.info(request.topic, record)
+        )
+        counts = _counts(partition.partition, depth)
+        if depth.counts is not None and record.settings.has_dead_letters:
+            counts.unrouted = depth.counts.parked - depth.counts.routed
+        response.partitions.append(counts)
+        return response
+
+    def _merge_described(self, answers: Answers[SubRequest, queue_pb2.DescribeGroupResponse]) -> Message:
+        responses = complete(answers)
+        merged = queue_pb2.DescribeGroupResponse(header=self._view.header(), group=responses[0].group)
+        merged.partitions.extend(counts for response in responses for counts in response.partitions)
+        return merged
+
+    # -- processed keys ----------------------------------------------------------------------------------------------
+
+    def _processed_target(self, request: queue_pb2.FindProcessedKeysRequest) -> Responders:
+        topic = self._view.topic(request.topic)
+        expect_named(request, group="group")
+        _check_keys(request.keys)
+        wanted = self._view.partitions(topic, request.partitions)
+        self._known_group(request)
+        size = len(wanted) * request.ByteSize()
+        if len(wanted) > 1 and size > KEYS_BYTES_MAX:
+            raise InvalidArgument(
+                f"{len(request.keys)} keys for each of {len(wanted)} partitions are {size} bytes, at most "
+                f"{KEYS_BYTES_MAX}: ask for fewer of them at a time",
+                field="keys",
+            )
+        return _split(request, wanted, LIMIT_MS, self._merge_processed, until=is_error)
+
+    async def find_processed(
+        self, request: queue_pb2.FindProcessedKeysRequest, context: CallContext
+    ) -> queue_pb2.FindProcessedKeysResponse:
+        """Which keys a partition remembers; several may remember the same."""
+        partition, _, group = await self._leader(request)
+        known = await group.processed(request.keys, context.within(LIMIT_MS))
+        response = queue_pb2.FindProcessedKeysResponse(header=self._view.header(partition.group))
+        for position, key in known:
+            found = response.found.add(position=position, partition=partition.partition, offset=key.offset)
+            found.processed_at.FromMilliseconds(key.wall_ms)
+        return response
+
+    def _merge_processed(self, answers: Answers[SubRequest, queue_pb2.FindProcessedKeysResponse]) -> Message:
+        found = [key for response in complete(answers) for key in response.found]
+        found.sort(key=lambda key: (key.position, key.partition))
+        return queue_pb2.FindProcessedKeysResponse(header=self._view.header(), found=found)
+
+    # -- peek --------------------------------------------------------------------------------------------------------
+
+    def _peek_target(self, request: queue_pb2.PeekRequest) -> Target:
+        partition = self._partition(request)
+        if request.state not in STATES:
+            raise InvalidArgument(f"{request.state} is no state to look at", field="state")
+        expect_at_most(PEEK_MAX, request.max_messages, "max_messages")
+        expect_at_most(OFFSET_MAX, request.offset, "offset")
+        self._known_group(request)
+        return Target(partition.group, LIMIT_MS, request.no_forward)
+
+    async def peek(self, request: queue_pb2.PeekRequest, _context: CallContext) -> queue_pb2.PeekResponse:
+        partition, record, group = await self._leader(request)
+        asked = PeekRequest(STATES[request.state], request.offset, request.max_messages or PEEK_DEFAULT)
+        peeked, next_offset = await group.peek(asked)
+        return queue_pb2.PeekResponse(
+            header=self._view.header(partition.group),
+            messages=[peeked_to_proto(message) for message in peeked],
+            next_offset=next_offset,
+            topic_id=record.topic_id,
+        )
+
+    # -- redrive -----------------------------------------------------------------------------------------------------
+
+    def _redrive_target(self, request: queue_pb2.RedriveRequest) -> Responders:
+        return self._parked_target(request, _redrive_limit_ms(request), queue_pb2.RedriveResponse)
+
+    def _parked_target(
+        self,
+        request: queue_pb2.RedriveRequest | queue_pb2.DropParkedRequest,
+        limit_ms: int,
+        response_class: type[Message],
+    ) -> Responders:
+        """Who answers a request for parked messages that a filter chooses."""
+        topic = self._topic(request)
+        expect_at_most(REDRIVE_MAX, request.max_messages, "max_messages")
+        if request.filter.offsets and not request.HasField("partition"):
+            raise InvalidArgument("is required where offsets are given", field="partition")
+        _filter(request.filter)
+        wanted = list(topic.partitions)
+        if request.HasField("partition"):
+            wanted = [self._view.partition(topic, request.partition)]
+        self._known_group(request)
+        return _split(request, wanted, limit_ms, partial(self._merge, response_class))
+
+    async def redrive(self, request: queue_pb2.RedriveRequest, context: CallContext) -> queue_pb2.RedriveResponse:
+        partition, _, group = await self._leader(request)
+        messages, timeout_ms = request.max_messages or REDRIVE_DEFAULT, context.within(_redrive_limit_ms(request))
+        count = await group.redrive(
+            RedriveRequest(_filter(request.filter), messages, timeout_ms, request.rate_per_s, request.dry_run)
+        )
+        response = queue_pb2.RedriveResponse(header=self._view.header(partition.group))
+        response.partitions.add(
+            partition=partition.partition,
+            matched=count.matched,
+            redriven=count.redriven,
+            looping=count.looping,
+            remaining=count.matched - count.redriven - count.looping,
+        )
+        return response
+
+    # -- drop --------------------------------------------------------------------------------------------------------
+
+    def _drop_target(self, request: queue_pb2.DropParkedRequest) -> Responders:
+        return self._parked_target(request, REDRIVE_LIMIT_MS, queue_pb2.DropParkedResponse)
+
+    async def drop_parked(
+        self, request: queue_pb2.DropParkedRequest, context: CallContext
+    ) -> queue_pb2.DropParkedResponse:
+        partition, _, group = await self._leader(request)
+        matched, dropped = await group.drop_parked(
+            _filter(request.filter),
+            0 if request.dry_run else request.max_messages or REDRIVE_DEFAULT,
+            context.within(REDRIVE_LIMIT_MS),
+            names_parkings=self._view.cluster.image.cluster_version >= PARKINGS_NAMED,
+        )
+        response = queue_pb2.DropParkedResponse(header=self._view.header(partition.group))
+        response.partitions.add(partition=partition.partition, matched=matched, dropped=dropped)
+        return response
+
+    # -- purge -------------------------------------------------------------------------------------------------------
+
+    def _purge_target(self, request: queue_pb2.PurgeRequest) -> Responders:
+        wanted = self._view.partitions(self._view.topic(request.topic), request.partitions)
+        self._known_group(request)
+        self._groups.expect_sweeps()
+        return _split(request, wanted, REDRIVE_LIMIT_MS, self._merge_purged)
+
+    async def purge(self, request: queue_pb2.PurgeRequest, context: CallContext) -> queue_pb2.PurgeResponse:
+        partition, _, group = await self._leader(request)
+        purged = await group.sweeper.purge(context.within(REDRIVE_LIMIT_MS))
+        return queue_pb2.PurgeResponse(header=self._view.header(partition.group), purged=purged)
+
+    def _merge_purged(self, answers: Answers[SubRequest, queue_pb2.PurgeResponse]) -> Message:
+        try:
+            purged = sum(response.purged for response in complete(answers))
+        except RaftmqError as error:
+            if answered(answers):
+                error.outcome = Outcome.UNKNOWN  # other partitions are purged
+            raise
+        return queue_pb2.PurgeResponse(header=self._view.header(), purged=purged)
+
+    # -- seek --------------------------------------------------------------------------------------------------------
+
+    def _seek_target(self, request: queue_pb2.SeekGroupRequest) -> Responders:
+        wanted = self._view.partitions(self._topic(request), request.partitions)
+        match request.WhichOneof("position"):
+            case None:
+                raise InvalidArgument("a position is required", field="offset")
+            case "offset":
+                expect_at_most(OFFSET_MAX, request.offset, "offset")
+            case "appended_at":
+                timestamp_ms(request, "appended_at")
+            case "earliest" | "latest" as which if not getattr(request, which):
+                raise InvalidArgument("means nothing where it is false", field=which)
+        self._known_group(request)
+        return _split(request, wanted, LIMIT_MS, partial(self._merge, queue_pb2.SeekGroupResponse))
+
+    async def seek(self, request: queue_pb2.SeekGroupRequest, context: CallContext) -> queue_pb2.SeekGroupResponse:
+        partition, record, group = await self._leader(request)
+        op = Seek(QueueId(record.id), await self._position(request, partition, context))
+        answer = await group.execute(op, context.within(LIMIT_MS))
+        if not isinstance(answer, Sought):
+            raise _deleted(record)
+        response = queue_pb2.SeekGroupResponse(header=self._view.header(partition.group))
+        response.partitions.add(partition=partition.partition, offset=answer.offset)
+        return response
+
+    async def _position(
+        self, request: queue_pb2.SeekGroupRequest, partition: PartitionRecord, context: CallContext
+    ) -> Offset:
+        host = self._view.host
+        match request.WhichOneof("position"):
+            case "offset":
+                return Offset(request.offset)
+            case "earliest":
+                return Offset(0)
+        bounds = await host.bounds(partition.group, context.within(LIMIT_MS))
+        if request.WhichOneof("position") == "latest":
+            return bounds.high_watermark
+        return await host.offset_at(partition.group, timestamp_ms(request, "appended_at") or 0)
+
+    # -- resume ------------------------------------------------------------------------------------------------------
+
+    def _resume_target(self, request: queue_pb2.ResumeGroupRequest) -> Responders:
+        wanted = self._view.partitions(self._view.topic(request.topic), request.partitions)
+        self._known_group(request)
+        return _split(request, wanted, LIMIT_MS, self._merge_resumed)
+
+    async def resume(
+        self, request: queue_pb2.ResumeGroupRequest, context: CallContext
+    ) -> queue_pb2.ResumeGroupResponse:
+        partition, record, group = await self._leader(request)
+        answer = await group.execute(Resume(QueueId(record.id)), context.within(LIMIT_MS))
+        if isinstance(answer, Refused):
+            raise _deleted(record)
+        return queue_pb2.ResumeGroupResponse(header=self._view.header(partition.group))
+
+    def _merge_resumed(self, answers: Answers[SubRequest, Any]) -> Message:
+        merged = queue_pb2.ResumeGroupResponse(header=self._view.header())
+        for part, answer in partial_answers(answers):
+            if isinstance(answer, RaftmqError):
+                merged.failures.add(partition=part.about, error=grpc_status.to_message(answer))
+        return merged
+
+    # -- cancel ------------------------------------------------------------------------------------------------------
+
+    def _cancel_target(self, request: queue_pb2.CancelScheduledRequest) -> Target:
+        partition = self._partition(request)
+        expect_set(request, "offset")
+        expect_at_most(OFFSET_MAX, request.offset, "offset")
+        if request.group:
+            self._known_group(request)
+        return Target(partition.group, LIMIT_MS, request.no_forward)
+
+    async def cancel(
+        self, request: queue_pb2.CancelScheduledRequest, context: CallContext
+    ) -> queue_pb2.CancelScheduledResponse:
+        partition, topic = self._partition(request), self._topic(request)
+        records = [
+            record
+            for _, record in sorted(self._view.cluster.image.queue_groups.items())
+            if record.topic_id == topic.topic_id and request.group in ("", record.name)
+        ]
+        response = queue_pb2.CancelScheduledResponse(header=self._view.header(partition.group))
+        for record in records:
+            try:
+                group = await self._view.queues.group(partition.group, record)
+                was_cancelled = await group.cancel(Offset(request.offset), context.within(LIMIT_MS))
+            except RaftmqError as error:
+                if response.cancelled and error.outcome is Outcome.NOT_APPLIED:
+                    error.outcome = Outcome.UNKNOWN  # some groups have cancelled it: another call may be too late
+                raise
+            (response.cancelled if was_cancelled else response.too_late).append(record.name)
+        return response
+
+    # -- requests ----------------------------------------------------------------------------------------------------
+
+    def _topic(self, request: Any) -> TopicRecord:
+        """Raises UnknownTopic if the request has a `topic_id`, and another topic has the name now."""
+        return self._view.topic(request.topic, topic_id=getattr(request, "topic_id", 0))
+
+    def _partition(self, request: Any) -> PartitionRecord:
+        topic = self._topic(request)
+        expect_set(request, "partition")
+        return self._view.partition(topic, request.partition)
+
+    def _known_group(self, request: Any) -> QueueGroupRecord:
+        return self._groups.group(request.topic, request.group)
+
+    async def _leader(self, request: Any) -> tuple[PartitionRecord, QueueGroupRecord, QueueGroupLeader]:
+        """Of the queue group in the one partition that a request names, or ``_split`` has made it name."""
+        topic = self._topic(request)
+        number = request.partitions[0] if _has_list(request) else request.partition
+        partition, record = self._view.partition(topic, number), self._known_group(request)
+        return partition, record, await self._view.queues.group(partition.group, record)
+
+    def _merge(self, response_class: type[Any], answers: Answers[SubRequest, Any]) -> Any:
+        """The answers of all partitions; an error stands at its partition."""
+        merged = response_class(header=self._view.header())
+        for part, answer in partial_answers(answers):
+            if isinstance(answer, RaftmqError):
+                merged.partitions.add(partition=part.about, error=grpc_status.to_message(answer))
+            else:
+                merged.partitions.extend(answer.partitions)
+        return merged
+
+
+def _has_list(request: Message) -> bool:
+    """It has a field `partitions`, and not `partition`."""
+    return "partitions" in request.DESCRIPTOR.fields_by_name
+
+
+def _deleted(record: QueueGroupRecord) -> UnknownQueueGroup:
+    return UnknownQueueGroup(f"group {record.name} was deleted meanwhile", field="group")
+
+
+def _split(
+    request: Any,
+    partitions: Sequence[PartitionRecord],
+    limit_ms: int,
+    merge: MergeAnswers,
+    until: Callable[[Any], bool] = never,
+) -> Responders:
+    """`request` for each of `partitions`: its field `partitions` (or `partition`) names one of them."""
+    has_list = _has_list(request)
+    if has_list:
+        del request.partitions[:]
+
+    def of_partition(part: Any, number: int) -> None:
+        if has_list:
+            part.partitions.append(number)
+        else:
+            part.partition = number
+
+    if len(partitions) == 1:
+        of_partition(request, partitions[0].partition)
+        return Target(partitions[0].group, limit_ms, amended=True)
+    parts = []
+    for partition in partitions:
+        part = deepcopy(request)
+        of_partition(part, partition.partition)
+        parts.append(SubRequest(part, partition.partition, Target(partition.group, limit_ms)))
+    return FanOut(parts, merge, limit_ms, until)
+
+
+def _redrive_limit_ms(request: queue_pb2.RedriveRequest) -> int:
+    return duration_ms(request, "timeout", REDRIVE_LIMIT_MS, low=1, high=CALL_MAX_MS)
+
+
+def _filter(wanted: queue_pb2.ParkedFilter) -> ParkedFilter:
+    if len(wanted.offsets) > OFFSETS_MAX:
+        raise InvalidArgument(f"{len(wanted.offsets)} of them, at most {OFFSETS_MAX}", field="filter.offsets")
+    return ParkedFilter(
+        frozenset(wanted.offsets),
+        wanted.reason,
+        wanted.error_contains,
+        timestamp_ms(wanted, "parked_after", "filter."),
+        timestamp_ms(wanted, "parked_before", "filter."),
+    )
+
+
+def _check_keys(keys: Sequence[bytes]) -> None:
+    if not 1 <= len(keys) <= KEYS_MAX:
+        raise InvalidArgument(f"{len(keys)} of them, not 1 to {KEYS_MAX}", field="keys")
+    for position, key in enumerate(keys):
+        if not 1 <= len(key) <= PROCESSED_KEY_BYTES_MAX:
+            raise InvalidArgument(
+                f"has {len(key)} bytes, not 1 to {PROCESSED_KEY_BYTES_MAX}", field=f"keys[{position}]"
+            )
+
+
+# -- responses ---------------------------------------------------------------------------------------------------------
+
+
+def _counts(partition: int, depth: GroupDepth) -> queue_pb2.QueueCounts:
+    known, unseen = depth.counts, depth.unseen
+    if known is None:
+        return queue_pb2.QueueCounts(partition=partition, unseen=unseen)
+    counters = known.counters
+    counts = queue_pb2.QueueCounts(
+        partition=partition,
+        ready=known.ready,
+        leased=known.leased,
+        delayed=known.delayed,
+        parked=known.parked,
+        done=known.done,
+        unseen=unseen,
+        lowest_unfinished=known.floor,
+        waiting=known.waiting,
+        leases=known.leases,
+        start=known.start,
+        acked=counters[QueueCounter.ACKED],
+        retried=counters[QueueCounter.RETRIED],
+        expired_leases=counters[QueueCounter.LEASE_EXPIRED],
+        dropped=counters[QueueCounter.DROPPED],
+        expired=counters[QueueCounter.EXPIRED],
+        skipped=counters[QueueCounter.SKIPPED],
+        breaker_opened=counters[QueueCounter.BREAKER_OPENED],
+        breaker_trying=depth.is_trying,
+        overflowed=counters[QueueCounter.OVERFLOWED],
+        purged=counters[QueueCounter.PURGED],
+    )
+    if depth.breaker_until_ms is not None and not depth.is_trying:
+        counts.breaker_open_until.FromMilliseconds(depth.breaker_until_ms)
+    return counts
+
+
+def peeked_to_proto(peeked: Peeked) -> queue_pb2.PeekedMessage:
+    message = queue_pb2.PeekedMessage(
+        offset=peeked.offset,
+        record=peeked.record,
+        attempts=peeked.attempts,
+        failures=peeked.failures,
+        append_time_ms=peeked.append_time_ms,
+        worker=peeked.worker,
+        remaining=None if peeked.remaining_ms is None else milliseconds(peeked.remaining_ms),
+        reason=peeked.reason,
+        error=peeked.error,
+        redrives=peeked.redrives,
+        routed=peeked.is_routed,
+        waiting=peeked.is_waiting,
+    )
+    if peeked.parked_ms:
+        message.parked_at.FromMilliseconds(peeked.parked_ms)
+    return message

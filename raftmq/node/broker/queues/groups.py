@@ -1,0 +1,104 @@
+"""SetGroup, DeleteGroup, ListGroups; and the settings of queue groups in the API."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from raftmq.common.ids import CONTROLLER_GROUP
+from raftmq.core.metadata.features import SWEEPS
+from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, check_settings
+from raftmq.errors import InvalidArgument, NotReady, UnknownQueueGroup
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.fields import expect_named
+from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Target, by_controller
+from raftmq.node.broker.view import NAME_SHOWN, MetadataView
+from raftmq.settings import QUEUE_GROUP_SETTINGS, QueueSettings
+from raftmq.v1 import queue_pb2
+
+
+class QueueGroupMethods:
+    def __init__(self, view: MetadataView) -> None:
+        self._view = view
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {
+            "Queue.SetGroup": MethodHandler(self.set_group, reads=False, target=self._set_target),
+            "Queue.DeleteGroup": by_controller(self.delete_group, topic="topic", group="group"),
+            "Queue.ListGroups": MethodHandler(self.list_groups, reads=True),
+        }
+
+    # -- finding -----------------------------------------------------------------------------------------------------
+
+    def group(self, topic: str, name: str) -> QueueGroupRecord:
+        """A group that this node knows. Raises InvalidArgument, UnknownTopic, UnknownQueueGroup, or NotReady while this
+        node's metadata may be outdated."""
+        record = self._view.topic(topic)
+        if not name:
+            raise InvalidArgument("names no group", field="group")
+        found = self._view.cluster.queue_groups.known(topic, name)
+        if found is None:
+            if not self._view.cluster.is_current():
+                raise NotReady("this node has yet to learn from the controller which queue groups there are")
+            raise UnknownQueueGroup(f"topic {record.name} has no queue group {name[:NAME_SHOWN]!r}", field="group")
+        return found
+
+    def expect_sweeps(self) -> None:
+        """Raises ClusterTooOld where some nodes may be unable to purge, or to give a message a lease of its own."""
+        self._view.expect_version(SWEEPS)
+
+    def info(self, topic: str, group: QueueGroupRecord) -> queue_pb2.QueueGroupInfo:
+        return queue_pb2.QueueGroupInfo(
+            topic=topic, group=group.name, settings=settings_to_proto(group.settings), version=group.version
+        )
+
+    # -- methods -----------------------------------------------------------------------------------------------------
+
+    def _set_target(self, request: queue_pb2.SetGroupRequest) -> Target:
+        self._view.topic(request.topic)
+        check_settings(settings_of(request.settings))
+        expect_named(request, group="group")
+        return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
+
+    async def set_group(self, request: queue_pb2.SetGroupRequest, context: CallContext) -> queue_pb2.SetGroupResponse:
+        change = SetQueueGroup(request.topic, request.group, settings_of(request.settings), request.expected_version)
+        groups = self._view.cluster.queue_groups
+        group = await groups.set(change, context.within(DECISION_LIMIT_MS), validate_only=request.validate_only)
+        return queue_pb2.SetGroupResponse(header=self._view.controller_header(), group=self.info(request.topic, group))
+
+    async def delete_group(
+        self, request: queue_pb2.DeleteGroupRequest, context: CallContext
+    ) -> queue_pb2.DeleteGroupResponse:
+        await self._view.cluster.queue_groups.delete(request.topic, request.group, context.within(DECISION_LIMIT_MS))
+        return queue_pb2.DeleteGroupResponse(header=self._view.controller_header())
+
+    async def list_groups(
+        self, request: queue_pb2.ListGroupsRequest, context: CallContext
+    ) -> queue_pb2.ListGroupsResponse:
+        await self._view.until_replayed(context)
+        image = self._view.cluster.image
+        wanted = (
+            [self._view.topic(request.topic)] if request.topic else [topic for _, topic in sorted(image.topics.items())]
+        )
+        names = {topic.topic_id: topic.name for topic in wanted}
+        groups = [group for _, group in sorted(image.queue_groups.items()) if group.topic_id in names]
+        return queue_pb2.ListGroupsResponse(
+            header=self._view.controller_header(),
+            groups=[self.info(names[group.topic_id], group) for group in groups],
+        )
+
+
+def settings_of(message: queue_pb2.QueueGroupSettings) -> QueueSettings:
+    """The settings of a request, with the defaults in place of what is unset. Raises InvalidArgument for a choice that
+    is not known here; numbers are checked by ``check_settings``."""
+    changes: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(message, "settings.")
+    settings = QueueSettings(**changes)
+    if "backoff_max_ms" not in changes:
+        settings = replace(settings, backoff_max_ms=max(settings.backoff_first_ms, settings.backoff_max_ms))
+    return settings
+
+
+def settings_to_proto(settings: QueueSettings) -> queue_pb2.QueueGroupSettings:
+    message = queue_pb2.QueueGroupSettings()
+    QUEUE_GROUP_SETTINGS.write(QUEUE_GROUP_SETTINGS.complete(settings), message)
+    return message

@@ -1,0 +1,214 @@
+"""Dead letters as records of other topics: where each goes, and what its copy looks like.
+
+A message that one topic took fits into every dead-letter topic with the same limit: a copy that is too large is
+compressed, then loses some of the headers that describe it, and in the end its id.
+
+Circles end: the copy of a message that expired or overflowed names the topics where that has happened to it since a
+worker last gave it up (``PATH``), and is sent to none of them. Each round needs a worker, or a further topic.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from hashlib import blake2b
+from itertools import groupby
+
+from raftmq.common.frozen import frozen
+from raftmq.core.exchanges import Router
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.partition.queues.ops import UNWORKED
+from raftmq.core.records.batch import (
+    HEADER_NAME_BYTES_MAX,
+    HEADER_VALUE_BYTES_MAX,
+    PRIORITY_MAX,
+    RECORD_HEADERS_MAX,
+    TIMESTAMP_MAX_MS,
+    make_batch,
+    partition_for_key,
+    seal_batch,
+)
+from raftmq.errors import InvalidArgument, PreconditionFailed, Unroutable
+from raftmq.node.broker.view import positions_by_partition
+from raftmq.v1 import broker_pb2, types_pb2
+
+PREFIX = "raftmq-dead-letter-"
+PATH = PREFIX + "path"
+"""Names of topics, with commas between them."""
+ROUTING_KEY = "raftmq-routing-key"
+PLAIN_ROOM = 1_024
+"""An upper limit for how much larger a batch is than the request with its plain records."""
+ABOUT_BYTES = 2_048
+"""An upper limit for what a copy has more than its message and the text of its error."""
+
+Headers = Sequence[tuple[str, object]]
+ORIGIN_HEADERS = 4
+"""The first ones: topic, partition, offset and group."""
+
+
+@frozen
+class DeadLetter:
+    """A parked message on its way."""
+
+    record: types_pb2.Record
+    """As it was appended."""
+    reason: str
+    """The word given to Park, or EXPIRED, OVERFLOWED, TOO_MANY_DELIVERIES, TOO_MANY_FAILURES, LEASE_EXPIRED."""
+    message_id: str
+    """The same whenever this parking is sent, by whichever leader. A message that is parked again gets another."""
+    partition: int = 0
+    offset: int = 0
+    error: str = ""
+    attempts: int = 0
+    failures: int = 0
+    parked_ms: int = 0
+    """When it was parked, in milliseconds since the Unix epoch."""
+    parked_tick: int = 0
+    """The same by the partition's log tick."""
+
+
+class Copies:
+    """Of the dead letters of one group. `router`: of the exchanges as they are now."""
+
+    def __init__(self, topic: TopicRecord, group: QueueGroupRecord, router: Router) -> None:
+        self._topic = topic.name
+        self._group = group.name
+        self._settings = group.settings
+        self._router = router
+
+    def targets(self, letter: DeadLetter) -> tuple[str, ...]:
+        """The topics that get a copy, at least one. Raises UnknownExchange, Unroutable, InvalidArgument for a routing
+        key that is no text, and PreconditionFailed where it would go round in a circle or to one of SNS's filters."""
+        settings, topics = self._settings, tuple[str, ...]((self._settings.dead_letter_topic,))
+        if exchange := settings.dead_letter_exchange:
+            headers = [(header.name, header.value) for header in letter.record.headers]
+            try:
+                key = settings.dead_letter_routing_key or dict(headers).get(ROUTING_KEY, b"").decode()
+            except UnicodeDecodeError:
+                raise InvalidArgument(f"the header {ROUTING_KEY} of a message is no text") from None
+            topics = self._router.route(exchange, key, headers).unless_refused().topics
+            if not topics:
+                raise Unroutable(f"no binding of exchange {exchange} fits the routing key {key[:255]!r}")
+        path = self._path(letter)
+        if not (further := tuple([topic for topic in topics if topic not in path])):
+            raise PreconditionFailed(f"a message would go round in a circle, by {', '.join(path)[:500]}")
+        return further
+
+    def _path(self, letter: DeadLetter) -> list[str]:
+        if letter.reason not in UNWORKED:
+            return []
+        before = next((header.value for header in letter.record.headers if header.name == PATH), b"")
+        return [*filter(None, before.decode(errors="replace").split(",")), self._topic]
+
+    def shares(self, letter: DeadLetter) -> bool:
+        """Whether it may share a request. What a worker gave up goes to a dead-letter topic by itself: then its id
+        makes it once, whatever becomes of others."""
+        return bool(self._settings.dead_letter_exchange) or letter.reason in UNWORKED
+
+    def runs(self, letters: Sequence[DeadLetter], batch_bytes: int) -> Iterator[list[DeadLetter]]:
+        """`letters`, which go to the same topics, as they share requests: those that were parked at one moment, up to
+        `batch_bytes`. Sent again, they are the same runs under the same ids, unless some of a run have been redriven or
+        dropped since, or further ones were parked in the same millisecond."""
+        for (_, shares), together in groupby(letters, lambda letter: (letter.parked_tick, self.shares(letter))):
+            run, size = list[DeadLetter](), PLAIN_ROOM
+            for letter in together:
+                more = letter.record.ByteSize() + len(letter.error.encode()) + ABOUT_BYTES
+                if run and (not shares or size + more > batch_bytes):
+                    yield run
+                    run, size = [], PLAIN_ROOM
+                run.append(letter)
+                size += more
+            yield run
+
+    def requests(
+        self, name: str, topic: TopicRecord | None, run: Sequence[DeadLetter]
+    ) -> list[broker_pb2.ProduceRequest]:
+        """What appends copies of one of the ``runs`` to the topic `name`. Several go as batches, which nodes need not
+        take apart."""
+        if len(run) == 1:
+            return [self._alone(name, topic, run[0])]
+        digest = blake2b(repr([letter.offset for letter in run]).encode(), digest_size=8).hexdigest()
+        message_id, count = f"{run[0].message_id}+{digest}", 1 if topic is None else len(topic.partitions)
+        records = [self._copy(letter, self._about(letter)) for letter in run]
+        anywhere = {partition_for_key(message_id.encode(), count): range(len(records))}
+        return [
+            broker_pb2.ProduceRequest(
+                topic=name, partition=partition, batch=_batch([records[at] for at in positions], message_id)
+            )
+            for partition, positions in (positions_by_partition(records, count) or anywhere).items()
+        ]
+
+    def _alone(self, name: str, topic: TopicRecord | None, letter: DeadLetter) -> broker_pb2.ProduceRequest:
+        """With as many of the headers as fit."""
+        message_id = letter.message_id
+        plain = broker_pb2.ProduceRequest(
+            topic=name, records=[self._copy(letter, self._about(letter))], message_id=message_id
+        )
+        if topic is None or plain.ByteSize() + PLAIN_ROOM <= topic.settings.max_batch_bytes:
+            return plain
+        about, key = self._about(letter), letter.record.key if letter.record.HasField("key") else message_id.encode()
+        partition = partition_for_key(key, len(topic.partitions))
+        for headers, known_by in (
+            (about, message_id),
+            (about[:ORIGIN_HEADERS], message_id),
+            ((), message_id),
+            ((), ""),
+        ):
+            batch = make_batch([self._copy(letter, headers)], message_id=known_by, codec=types_pb2.CODEC_ZSTD)
+            if batch.header.ByteSize() + len(batch.records) <= topic.settings.max_batch_bytes:
+                return broker_pb2.ProduceRequest(topic=name, partition=partition, batch=batch)
+        return plain  # it will be refused, and that is logged
+
+    def _about(self, letter: DeadLetter) -> Headers:
+        return (
+            ("topic", self._topic),
+            ("partition", letter.partition),
+            ("offset", letter.offset),
+            ("group", self._group),
+            ("reason", letter.reason),
+            ("error", letter.error),
+            ("attempts", letter.attempts),
+            ("failures", letter.failures),
+        )
+
+    def _copy(self, letter: DeadLetter, about: Headers) -> types_pb2.Record:
+        """The record with these headers, and without its schedule and expiry. By an exchange a message may come round
+        any number of times: it keeps the headers of its last parking only."""
+        original, settings = letter.record, self._settings
+        # The content of batches is not checked when they are appended: values out of range must not prevent the copy.
+        timestamp_ms = original.timestamp_ms if 0 <= original.timestamp_ms <= TIMESTAMP_MAX_MS else 0
+        record = types_pb2.Record(timestamp_ms=timestamp_ms, priority=min(PRIORITY_MAX, original.priority))
+        if original.HasField("key"):
+            record.key = original.key
+        if original.HasField("value"):
+            record.value = original.value
+        added = [(PREFIX + name, str(value)) for name, value in about]
+        if path := self._path(letter):
+            added.append((PATH, ",".join(path)))
+        if settings.dead_letter_routing_key:
+            added.append((ROUTING_KEY, settings.dead_letter_routing_key))
+        former = PREFIX if settings.dead_letter_exchange else PATH
+        headers = [
+            header
+            for header in original.headers
+            if 1 <= len(header.name.encode()) <= HEADER_NAME_BYTES_MAX
+            and len(header.value) <= HEADER_VALUE_BYTES_MAX
+            and not header.name.startswith(former)
+            and not (settings.dead_letter_routing_key and header.name == ROUTING_KEY)
+        ]
+        record.headers.extend(headers[: RECORD_HEADERS_MAX - len(added)])
+        for name, value in added:
+            record.headers.add(name=name, value=value.encode())
+        return record
+
+
+def _batch(copies: Sequence[types_pb2.Record], message_id: str) -> types_pb2.RecordBatch:
+    """As ``make_batch``, of records that are within all limits."""
+    header = types_pb2.BatchHeader(
+        count=len(copies),
+        first_timestamp_ms=copies[0].timestamp_ms,
+        last_timestamp_ms=copies[-1].timestamp_ms,
+        message_id=message_id,
+        priority=max(record.priority for record in copies),
+    )
+    return seal_batch(header, types_pb2.RecordSet(records=copies).SerializeToString())

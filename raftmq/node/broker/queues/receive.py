@@ -1,0 +1,420 @@
+"""Receive: messages of one partition, or of whichever partition of a topic has some; and their delivery tokens.
+
+For a request that names no partition, the node that was asked polls the partitions one after the other, beginning with
+another one each time. Where none has a message it waits at all of them at once, and answers with what comes first.
+Messages that another partition leases at that very moment are released. With ``fill``, the other partitions that
+the node leads add what is ready there, side by side: each is asked for its share, so that nothing is given back.
+
+A delivery token is opaque to clients, and worth nothing without the secret of its lease:
+
+    version (1)  partition (4)  lease (8)  offset (8)  secret (16)      big-endian
+
+The secret also identifies the queue group and the cluster: see ``replica.queues.scope``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from operator import itemgetter
+from random import Random
+from typing import Any
+
+from raftmq.common import grpc_status
+from raftmq.common.auth.callers import NODE
+from raftmq.common.ids import PartitionId
+from raftmq.core.metadata.image import TopicRecord
+from raftmq.core.metadata.queue_groups import QueueGroupRecord, check_group_name
+from raftmq.core.partition.queues.commands import SECRET_BYTES, SettleKind, Status
+from raftmq.errors import InvalidArgument, LeaseExpired, RaftmqError
+from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS, CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fan_out import Answers, answered, complete
+from raftmq.node.broker.dispatch.fields import duration_ms, expect_at_most, milliseconds
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, SubRequest, Target
+from raftmq.node.broker.dispatch.routing import may_route_again
+from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.replica.queues.requests import DeliveryToken, Received, ReceiveRequest, SettleRequest
+from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN
+from raftmq.v1 import queue_pb2
+
+METHOD = "/raftmq.v1.Queue/Receive"
+RELEASE = "/raftmq.v1.Queue/Release"
+MESSAGES_MAX = 10_000
+BYTES_DEFAULT = 1024 * 1024
+BYTES_MAX = 4 * 1024 * 1024
+MAX_WAIT_MAX_MS = 60_000
+WORKER_BYTES_MAX = 128
+ATTEMPT_ID_BYTES_MAX = 256
+ACKS_MAX = 1_000
+TURNS_MAX = 10_000
+LIMIT_MS = 10_000
+"""For everything but the wait for messages."""
+FILL_MS = 1_000
+"""How long messages that are leased wait for those of other partitions, at most."""
+
+TOKEN_VERSION = 1
+_TOKEN = struct.Struct(f">BIQQ{SECRET_BYTES}s")
+_PARTITION = struct.Struct(">BI")
+_CONTENT = struct.Struct(f">{_PARTITION.size}xQQ{SECRET_BYTES}s")
+_SUCCESS = frozenset({Status.OK, Status.DUPLICATE})
+"""Of these a response says nothing."""
+
+
+def pack_token(partition: int, lease: int, offset: int, secret: bytes) -> bytes:
+    """The token of one message under one lease."""
+    return _TOKEN.pack(TOKEN_VERSION, partition, lease, offset, secret)
+
+
+def partition_of(token: bytes, position: int, field: str = "tokens") -> PartitionId:
+    """The partition of the token at a position of a request. Raises InvalidArgument where it is none."""
+    if len(token) != _TOKEN.size or token[0] != TOKEN_VERSION:
+        raise InvalidArgument("is no delivery token", field=f"{field}[{position}]")
+    return PartitionId(_PARTITION.unpack_from(token)[1])
+
+
+def unpack_token(token: bytes) -> DeliveryToken:
+    """The content of a token that ``partition_of`` has checked."""
+    _, _, lease, offset, secret = _TOKEN.unpack(token)
+    return DeliveryToken(lease, offset, secret)
+
+
+def unpack_tokens(tokens: Sequence[bytes]) -> list[DeliveryToken]:
+    """As ``unpack_token``, without a call of a Python function for each."""
+    return list(map(partial(tuple.__new__, DeliveryToken), _CONTENT.iter_unpack(b"".join(tokens))))
+
+
+def common_partition(tokens: Sequence[bytes]) -> PartitionId | None:
+    """The partition of `tokens`, if there are some, and all are tokens of the same: the usual case, found at once."""
+    copied = tokens[:]
+    if set(map(len, copied)) != {_TOKEN.size} or len(set(map(itemgetter(slice(_PARTITION.size)), copied))) != 1:
+        return None
+    version, partition = _PARTITION.unpack_from(copied[0])
+    return PartitionId(partition) if version == TOKEN_VERSION else None
+
+
+def add_statuses(response: Any, statuses: Sequence[Status]) -> None:
+    """What became of the tokens of a request, by position, in its response."""
+    if _SUCCESS.issuperset(statuses):
+        return
+    expired = grpc_status.to_message(LeaseExpired("the lease is over: another worker may have the message"))
+    for position, found in enumerate(statuses):
+        if found is Status.LEASE_EXPIRED:
+            response.failures.add(position=position, error=expired)
+        elif found is Status.ALREADY_PROCESSED:
+            response.already_processed.append(position)
+        elif found not in _SUCCESS:
+            response.at_end.append(position)
+
+
+# -- the method --------------------------------------------------------------------------------------------------------
+
+
+class ReceiveMethod:
+    def __init__(self, view: MetadataView, groups: QueueGroupMethods, calls: CallDispatcher, rng: Random) -> None:
+        self._view = view
+        self._calls = calls
+        self._rng = rng
+        self._groups = groups
+        self._turns: dict[tuple[str, str], int] = {}
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {"Queue.Receive": MethodHandler(self.receive, reads=False, target=self.target)}
+
+    def target(self, request: queue_pb2.ReceiveRequest) -> Target | None:
+        """The partition's leader; None, this node, where `request` leaves the partition open. All of it is checked."""
+        topic = self._view.topic(request.topic)
+        check_group_name(request.group)
+        check(request)
+        if request.only_existing_group:
+            self._groups.group(request.topic, request.group)
+        limit_ms = _limit_ms(request)
+        if request.HasField("partition"):
+            partition = self._view.partition(topic, request.partition)
+            _check_acks(request)
+            return Target(partition.group, limit_ms, request.no_forward)
+        if request.no_forward:
+            raise InvalidArgument("is required where the call must not be forwarded", field="partition")
+        if len(topic.partitions) == 1:
+            request.partition = 0
+            _check_acks(request)
+            return Target(topic.partitions[0].group, limit_ms, amended=True)
+        if request.attempt_id:
+            raise InvalidArgument("is required where the call may be repeated", field="partition")
+        if request.acks:
+            raise InvalidArgument("is required where messages are acknowledged", field="partition")
+        return None
+
+    async def receive(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> queue_pb2.ReceiveResponse:
+        """Lease messages of a partition that is led here, or of any; `target` has passed."""
+        topic = self._view.topic(request.topic)
+        if not request.HasField("partition"):
+            context = context.narrowed(_limit_ms(request))
+            response = await self._from_any(topic, request, context)
+            if request.fill and response.messages:
+                await self._fill(topic, request, response, context)
+            return response
+        partition = self._view.partition(topic, request.partition)
+        group = await self._group(request, context)
+        if group is None:
+            return queue_pb2.ReceiveResponse(header=self._view.header(partition.group))
+        asked = ReceiveRequest(
+            request.worker,
+            request.max_messages or 1,
+            request.max_bytes or BYTES_DEFAULT,
+            lease_ms_of(request, group.settings.lease_ms),
+            context.wait_ms(max_wait_ms(request)),
+            request.attempt_id,
+            request.leave,
+            request.key_run_max,
+            request.reuse_attempt_id,
+        )
+        leader, limit_ms = await self._view.queues.group(partition.group, group), context.within(LIMIT_MS)
+        statuses = None
+        if request.acks:
+            acks = SettleRequest(unpack_tokens(request.acks), SettleKind.ACK, limit_ms)
+            statuses, received = await leader.ack_and_receive(acks, asked)
+        else:
+            received = await leader.receive(asked)
+            if not (received.deliveries or asked.wait_ms or asked.leaves):
+                # A leader that was deposed without knowing it would say that there is nothing.
+                await self._view.host.barrier(partition.group, limit_ms)
+        response = self._answer(request.partition, received, self._view.header(partition.group))
+        response.single_active_worker = group.settings.single_active_worker
+        if statuses is not None:
+            response.acked.SetInParent()
+            add_statuses(response.acked, statuses)
+        return response
+
+    async def _group(self, request: queue_pb2.ReceiveRequest, context: CallContext) -> QueueGroupRecord | None:
+        """Made if it is new; None: it is not, for a worker that leaves."""
+        if request.only_existing_group:
+            return self._groups.group(request.topic, request.group)
+        groups = self._view.cluster.queue_groups
+        known = groups.known(request.topic, request.group)
+        if known or request.leave:
+            return known
+        return await groups.ensure(request.topic, request.group, context.within(LIMIT_MS))
+
+    @staticmethod
+    def _answer(partition: int, received: Received, header: Any) -> queue_pb2.ReceiveResponse:
+        lasts, waited = milliseconds(received.lease_ms), milliseconds(received.waited_ms)
+        response = queue_pb2.ReceiveResponse(header=header, lease=lasts, waited=waited, ready=received.ready)
+        # Assigning fields takes less time than naming them as arguments, and `record` is copied only once.
+        add, secret, pack = response.messages.add, received.secret, partial(_TOKEN.pack, TOKEN_VERSION, partition)
+        for lease, offset, record, attempt, failures, wall_ms, first_ms in received.deliveries:
+            message = add()
+            message.partition, message.offset, message.token = partition, offset, pack(lease, offset, secret)
+            message.attempt, message.failures, message.append_time_ms = attempt, failures, wall_ms
+            message.first_delivery_time_ms = first_ms
+            message.record.CopyFrom(record)
+        return response
+
+    # -- any partition -----------------------------------------------------------------------------------------------
+
+    async def _from_any(
+        self, topic: TopicRecord, request: queue_pb2.ReceiveRequest, context: CallContext
+    ) -> queue_pb2.ReceiveResponse:
+        """From the first partition that has messages. Raises an error of the partitions if none answers."""
+        wait_ms = 0 if request.leave else context.wait_ms(max_wait_ms(request))
+        if len(self._turns) >= TURNS_MAX:
+            self._turns.clear()  # clients may name any number of groups
+        turn = self._turns.get((request.topic, request.group), 0)
+        self._turns[request.topic, request.group] = turn + 1
+        count = len(topic.partitions)
+        order = [(turn + step) % count for step in range(count)]
+        errors: list[RaftmqError] = []
+        at_once = replace(context, patient=False)
+        for number in order:
+            try:
+                answer = await self._ask(request, number, at_once)
+            except RaftmqError as error:
+                errors.append(error)
+                continue
+            if answer.messages:
+                return answer
+        if len(errors) < count and not wait_ms:
+            return answer
+        if len(errors) == count and not any(may_route_again(error, reads=False) for error in errors):
+            raise errors[0]
+        return await self._first(request, order, wait_ms, context)
+
+    async def _fill(
+        self,
+        topic: TopicRecord,
+        request: queue_pb2.ReceiveRequest,
+        response: queue_pb2.ReceiveResponse,
+        context: CallContext,
+    ) -> None:
+        """Add messages to `response`, which has some. A partition that fails or is slow adds none."""
+        room = (request.max_messages or 1) - len(response.messages)
+        shares = self._shares(topic, request.group, response.messages[0].partition, room)
+        size = ((request.max_bytes or BYTES_DEFAULT) - response.ByteSize()) // max(1, len(shares))
+        if not shares or size <= 0:
+            return
+        parts = [self._request_for(request, number, 0) for number in shares]
+        for part in parts:
+            part.max_messages, part.max_bytes = shares[part.partition], size
+        at_once = replace(context.narrowed(max(1, min(FILL_MS, context.remaining_ms // 2))), patient=False)
+        try:
+            answers = await asyncio.gather(
+                *(self._calls.call(METHOD, part, at_once) for part in parts), return_exceptions=True
+            )
+        except asyncio.CancelledError:
+            release_unused(self._calls, request, response)
+            for part in parts:
+                release_unused(self._calls, part, None)
+            raise
+        for answer in answers:
+            if isinstance(answer, RaftmqError):
+                continue
+            if isinstance(answer, BaseException):
+                raise answer
+            response.ready += answer.ready
+            if response.ByteSize() + answer.ByteSize() > BYTES_MAX:  # each has a first message, however large
+                release_unused(self._calls, request, answer)
+            elif answer.messages:
+                response.messages.extend(answer.messages)
+                response.lease.FromMilliseconds(min(response.lease.ToMilliseconds(), answer.lease.ToMilliseconds()))
+
+    def _shares(self, topic: TopicRecord, name: str, first: int, room: int) -> dict[int, int]:
+        """How many of `room` messages the partitions that are led here seem to have, in turn from behind `first`."""
+        group, shares = self._view.cluster.queue_groups.known(topic.name, name), dict[int, int]()
+        for partition in (*topic.partitions[first + 1 :], *topic.partitions[:first]):
+            if group is not None and room > 0 and (ready := self._view.queues.ready(partition.group, group)):
+                shares[partition.partition] = min(room, ready)
+                room -= ready
+        return shares
+
+    async def _ask(
+        self, request: queue_pb2.ReceiveRequest, partition: int, context: CallContext
+    ) -> queue_pb2.ReceiveResponse:
+        """The messages that one partition has now."""
+        calls, asked = self._calls, self._request_for(request, partition, 0)
+        try:
+            answer: queue_pb2.ReceiveResponse = await calls.call(METHOD, asked, context)
+        except asyncio.CancelledError:
+            release_unused(calls, asked, None)
+            raise
+        return answer
+
+    async def _first(
+        self, request: queue_pb2.ReceiveRequest, order: list[int], wait_ms: int, context: CallContext
+    ) -> queue_pb2.ReceiveResponse:
+        """Wait at all partitions. Messages that a second one has leased by then are released."""
+        calls = self._calls
+        parts = [SubRequest(self._request_for(request, number, wait_ms)) for number in order]
+        unanswered = {part.request.partition: part.request for part in parts}
+
+        def merge(answers: Answers[SubRequest, queue_pb2.ReceiveResponse]) -> queue_pb2.ReceiveResponse:
+            for part, _ in answers:
+                del unanswered[part.request.partition]
+            responses = answered(answers)
+            found = [answer for answer in responses if answer.messages]
+            for surplus in found[1:]:
+                release_unused(calls, request, surplus)
+            return (found or responses or complete(answers))[0]
+
+        try:
+            plan = FanOut(parts, merge, _limit_ms(request), until=_has_messages)
+            response: queue_pb2.ReceiveResponse = await calls.fan_out(METHOD, plan, context)
+            return response
+        finally:
+            for cancelled in unanswered.values():
+                release_unused(calls, cancelled, None)
+
+    def _request_for(self, request: queue_pb2.ReceiveRequest, partition: int, wait_ms: int) -> queue_pb2.ReceiveRequest:
+        asked = queue_pb2.ReceiveRequest()
+        asked.CopyFrom(request)
+        asked.partition = partition
+        asked.max_wait.FromMilliseconds(wait_ms)
+        asked.attempt_id = f"{self._rng.getrandbits(128):032x}"
+        return asked
+
+
+def _has_messages(answer: queue_pb2.ReceiveResponse | RaftmqError) -> bool:
+    return not isinstance(answer, RaftmqError) and bool(answer.messages)
+
+
+_background: set[asyncio.Task[None]] = set()
+"""The event loop keeps no task alive by itself."""
+
+
+def in_background(work: Callable[[], Awaitable[object]]) -> None:
+    """Do what time would do as well, only later: errors do not matter."""
+
+    async def attempt() -> None:
+        with suppress(RaftmqError):
+            await work()
+
+    task = asyncio.create_task(attempt(), name="queue-release")
+    _background.add(task)
+    task.add_done_callback(_background.discard)
+
+
+def release_unused(
+    calls: CallDispatcher, request: queue_pb2.ReceiveRequest, answer: queue_pb2.ReceiveResponse | None
+) -> None:
+    """Release messages that the client does not get, so that they are not leased for nothing. `answer` None: `request`
+    was cancelled, and is repeated to find out which messages it got."""
+
+    async def release() -> None:
+        context = CallContext.starting(LIMIT_MS, NODE)
+        found = await calls.call(METHOD, _ended(request), context) if answer is None else answer
+        if found.messages:
+            unused = queue_pb2.ReleaseRequest(topic=request.topic, group=request.group, undelivered=True)
+            unused.tokens.extend(message.token for message in found.messages)
+            await calls.call(RELEASE, unused, context)
+
+    in_background(release)
+
+
+def _ended(request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveRequest:
+    """The same call, without waiting."""
+    request.ClearField("max_wait")
+    request.max_messages = 1  # for a leader that does not know the call
+    return request
+
+
+# -- requests ----------------------------------------------------------------------------------------------------------
+
+
+def check(request: queue_pb2.ReceiveRequest) -> None:
+    """All fields but topic, group and partition. Raises InvalidArgument."""
+    expect_at_most(MESSAGES_MAX, request.max_messages, "max_messages")
+    expect_at_most(MESSAGES_MAX, request.key_run_max, "key_run_max")
+    expect_at_most(BYTES_MAX, request.max_bytes, "max_bytes")
+    if len(request.worker.encode()) > WORKER_BYTES_MAX:
+        raise InvalidArgument(f"has more than {WORKER_BYTES_MAX} bytes", field="worker")
+    if len(request.attempt_id.encode()) > ATTEMPT_ID_BYTES_MAX:
+        raise InvalidArgument(f"has more than {ATTEMPT_ID_BYTES_MAX} bytes", field="attempt_id")
+    lease_ms_of(request, 0)
+    max_wait_ms(request)
+
+
+def _check_acks(request: queue_pb2.ReceiveRequest) -> None:
+    """Raises InvalidArgument."""
+    if len(request.acks) > ACKS_MAX:
+        raise InvalidArgument(f"{len(request.acks)} tokens, at most {ACKS_MAX}", field="acks")
+    if common_partition(request.acks) == request.partition:
+        return
+    for position, token in enumerate(request.acks):
+        if partition_of(token, position, "acks") != request.partition:
+            raise InvalidArgument("is of another partition", field=f"acks[{position}]")
+
+
+max_wait_ms = partial(duration_ms, field="max_wait", default=0, low=0, high=MAX_WAIT_MAX_MS)
+
+
+def _limit_ms(request: queue_pb2.ReceiveRequest) -> int:
+    return max_wait_ms(request) + LIMIT_MS + LEADER_WAIT_MS
+
+
+def lease_ms_of(request: queue_pb2.ReceiveRequest | queue_pb2.ExtendRequest, default: int) -> int:
+    may_end = isinstance(request, queue_pb2.ExtendRequest) and request.alone
+    return duration_ms(request, "lease", default, low=0 if may_end else LEASE_MS_MIN, high=LEASE_MS_MAX)

@@ -1,0 +1,320 @@
+"""Ack, Release, Retry, Park, Extend and AckAndPublish: what workers do with the messages that they hold.
+
+A token names its partition. A request with tokens of several partitions is split into one for each, which succeeds or
+fails by itself; a token whose lease is over fails alone.
+
+An Ack in a transaction reserves the messages: its end, which is in the log of the same partition, acknowledges them or
+gives them back.
+
+AckAndPublish acknowledges messages of one partition and appends records to it, as one entry of its log. The batch gets
+a message id that follows from the tokens: so a repeated call is a duplicate whatever has become of the leases since.
+Neither can be guessed from the other.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from hashlib import sha256
+from typing import Any
+
+from raftmq.common import grpc_status
+from raftmq.common.ids import GroupId, PartitionId, ProducerId
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, SettleKind, Status
+from raftmq.core.records.batch import CheckedBatch, check_batch, make_batch
+from raftmq.core.records.columns import check_keys
+from raftmq.errors import InvalidArgument, RaftmqError
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.fan_out import Answers, partial
+from raftmq.node.broker.dispatch.fields import check_transaction, duration_ms, expect_named, milliseconds
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.produce import PLAIN_RECORDS_MAX, TIMEOUT_MAX_MS, acks_of, receipt_of
+from raftmq.node.broker.queues.groups import QueueGroupMethods
+from raftmq.node.broker.queues.receive import add_statuses, common_partition, lease_ms_of, partition_of, unpack_tokens
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest
+from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.requests import (
+    DeliveryToken,
+    ExtendRequest,
+    PublishRequest,
+    ReserveRequest,
+    SettleRequest,
+)
+from raftmq.settings import DELAY_MS_MAX
+from raftmq.v1 import queue_pb2, types_pb2
+
+LIMIT_MS = 10_000
+"""Of a call that names no time."""
+TOKENS_MAX = 10_000
+PUBLISH_TOKENS_MAX = 1_000
+"""They are stored in the header of the batch, which is read whole wherever the batch is."""
+REASON_BYTES_MAX = 128
+ERROR_BYTES_MAX = 1024
+
+Request = (
+    queue_pb2.AckRequest
+    | queue_pb2.ReleaseRequest
+    | queue_pb2.RetryRequest
+    | queue_pb2.ParkRequest
+    | queue_pb2.ExtendRequest
+)
+_RESPONSES: dict[type[Any], type[Any]] = {
+    queue_pb2.AckRequest: queue_pb2.AckResponse,
+    queue_pb2.ReleaseRequest: queue_pb2.ReleaseResponse,
+    queue_pb2.RetryRequest: queue_pb2.RetryResponse,
+    queue_pb2.ParkRequest: queue_pb2.ParkResponse,
+    queue_pb2.ExtendRequest: queue_pb2.ExtendResponse,
+}
+
+
+class SettleMethods:
+    def __init__(self, view: MetadataView, groups: QueueGroupMethods) -> None:
+        self._view = view
+        self._groups = groups
+
+    def entries(self) -> dict[str, MethodHandler]:
+        entry = MethodHandler(self.settle, reads=False, target=self.target)
+        names = ("Ack", "Release", "Retry", "Park", "Extend")
+        publish = MethodHandler(self.ack_and_publish, reads=False, target=self._publish_target)
+        return {**{f"Queue.{name}": entry for name in names}, "Queue.AckAndPublish": publish}
+
+    # -- settle and extend -------------------------------------------------------------------------------------------
+
+    def target(self, request: Request) -> Responders:
+        """Where `request` goes; all of it is checked. Tokens of several partitions make several parts."""
+        topic = self._view.topic(request.topic)
+        expect_named(request, group="group")
+        _check(request)
+        positions_of: dict[PartitionId, list[int]] = {}
+        if (common := common_partition(request.tokens)) is not None:
+            positions_of[common] = list(range(len(request.tokens)))
+        else:
+            for position, token in enumerate(request.tokens):
+                positions_of.setdefault(partition_of(token, position), []).append(position)
+        for number, positions in positions_of.items():
+            if number >= len(topic.partitions):
+                raise InvalidArgument("is of no partition of this topic", field=f"tokens[{positions[0]}]")
+        self._groups.group(request.topic, request.group)
+        if isinstance(request, queue_pb2.ExtendRequest) and request.alone:
+            self._groups.expect_sweeps()
+        if len(positions_of) == 1:
+            return Target(topic.partitions[next(iter(positions_of))].group, LIMIT_MS)
+        parts = [
+            SubRequest(_part(request, positions), positions, Target(topic.partitions[number].group, LIMIT_MS))
+            for number, positions in sorted(positions_of.items())
+        ]
+        return FanOut(parts, self._merge, LIMIT_MS)
+
+    async def settle(self, request: Request, context: CallContext) -> Any:
+        """As the leader of the partition of all tokens; `target` has passed."""
+        topic = self._view.topic(request.topic)
+        partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]").group
+        record = self._groups.group(request.topic, request.group)
+        tokens = unpack_tokens(request.tokens)
+        group, timeout_ms = await self._view.queues.group(partition, record), context.within(LIMIT_MS)
+        left_ms: int | None = None
+        if isinstance(request, queue_pb2.ExtendRequest):
+            lease_ms = lease_ms_of(request, record.settings.lease_ms)
+            statuses, left_ms = await group.extend(ExtendRequest(tokens, lease_ms, timeout_ms, request.alone))
+        elif isinstance(request, queue_pb2.AckRequest) and request.HasField("transaction"):
+            key = TopicPartition(topic.topic_id, partition_of(request.tokens[0], 0))
+            statuses = await self._reserve(partition, key, group, request.transaction, tokens, context)
+        else:
+            statuses = await group.settle(_settle_request(request, tokens, timeout_ms))
+        response = _RESPONSES[type(request)](header=self._view.header(partition))
+        if left_ms is not None:
+            response.lease.CopyFrom(milliseconds(left_ms))
+        add_statuses(response, statuses)
+        return response
+
+    async def _reserve(
+        self,
+        partition: GroupId,
+        key: TopicPartition,
+        group: QueueGroupLeader,
+        transaction: types_pb2.Transaction,
+        tokens: Sequence[DeliveryToken],
+        context: CallContext,
+    ) -> list[Status]:
+        """Acknowledge in a transaction, whose coordinator knows first that it has a part in the partition."""
+        host, producer_id = self._view.host, ProducerId(transaction.producer_id)
+        epoch = transaction.producer_epoch
+        reserve = ReserveRequest(tokens, producer_id, epoch, context.within(LIMIT_MS))
+        if host.in_transaction(partition, producer_id, epoch):
+            return await group.reserve(reserve)
+        with host.enlisting(partition, producer_id) as enlistment:
+            await self._view.transactions.enlist(transaction, [key], [], context.within(LIMIT_MS))
+            return await group.reserve(replace(reserve, enlistment=enlistment, timeout_ms=context.within(LIMIT_MS)))
+
+    def _merge(self, answers: Answers[SubRequest, Any]) -> Any:
+        """One response, by the positions of the whole request."""
+        answers = partial(answers)
+        merged = _RESPONSES[type(answers[0][0].request)](header=self._view.header())
+        failures: list[tuple[int, Any]] = []
+        leases_ms: list[int] = []
+        for part, answer in answers:
+            if isinstance(answer, RaftmqError):
+                failures += [(position, grpc_status.to_message(answer)) for position in part.about]
+                continue
+            failures += [(part.about[failure.position], failure.error) for failure in answer.failures]
+            for field in ("already_processed", "at_end"):
+                if field in answer.DESCRIPTOR.fields_by_name:
+                    getattr(merged, field).extend(part.about[position] for position in getattr(answer, field))
+            if isinstance(answer, queue_pb2.ExtendResponse) and answer.HasField("lease"):
+                leases_ms.append(answer.lease.ToMilliseconds())
+        if leases_ms:
+            merged.lease.CopyFrom(milliseconds(min(leases_ms)))
+        for position, error in sorted(failures, key=lambda failure: failure[0]):
+            merged.failures.add(position=position, error=error)
+        return merged
+
+    # -- acknowledge and publish -------------------------------------------------------------------------------------
+
+    def _publish_target(self, request: queue_pb2.AckAndPublishRequest) -> Target:
+        """Where `request` goes; all of it but the records is checked."""
+        topic = self._view.topic(request.topic)
+        expect_named(request, group="group")
+        _check_publish(request)
+        number = partition_of(request.tokens[0], 0)
+        for position, token in enumerate(request.tokens):
+            if partition_of(token, position) != number:
+                raise InvalidArgument("is of another partition than the first", field=f"tokens[{position}]")
+        if number >= len(topic.partitions):
+            raise InvalidArgument("is of no partition of this topic", field="tokens[0]")
+        self._groups.group(request.topic, request.group)
+        return Target(topic.partitions[number].group, _publish_timeout_ms(request))
+
+    async def ack_and_publish(
+        self, request: queue_pb2.AckAndPublishRequest, context: CallContext
+    ) -> queue_pb2.AckAndPublishResponse:
+        """As the leader of the partition of all tokens; `_publish_target` has passed."""
+        topic = self._view.topic(request.topic)
+        partition = self._view.partition(topic, partition_of(request.tokens[0], 0), "tokens[0]")
+        record = self._groups.group(request.topic, request.group)
+        tokens = unpack_tokens(request.tokens)
+        timeout_ms = context.within(_publish_timeout_ms(request))
+        acks = SettleRequest(tokens, SettleKind.ACK, timeout_ms, processed_keys=tuple(request.processed_keys))
+        if not topic.settings.deletes:
+            check_keys(request.records, "records")
+        batch = _batch_of(request, topic.settings.max_batch_bytes)
+        append = AppendRequest(batch, acks_of(request), self._view.append_limits(topic))
+        try:
+            group = await self._view.queues.group(partition.group, record)
+            answer = await group.publish(PublishRequest(acks, append))
+        except InvalidArgument as error:
+            if error.field == "message_id":
+                raise InvalidArgument(
+                    "these messages have been acknowledged with other records before", field="records"
+                ) from error
+            raise
+        if isinstance(answer, Ack):
+            return queue_pb2.AckAndPublishResponse(
+                header=self._view.header(partition.group, answer.term),
+                receipt=receipt_of(topic, partition.partition, answer),
+            )
+        return queue_pb2.AckAndPublishResponse(header=self._view.header(partition.group), already_processed=answer)
+
+
+def _part(request: Request, positions: list[int]) -> Request:
+    """The request for the tokens at `positions`. It is built up field by field: a copy of everything, for each of a
+    thousand partitions, would take a thousand times the memory of the request."""
+    part = type(request)(topic=request.topic, group=request.group)
+    for field, value in request.ListFields():
+        if field.name not in ("topic", "group", "tokens", "processed_keys"):
+            if field.message_type is None:
+                setattr(part, field.name, value)
+            else:
+                getattr(part, field.name).CopyFrom(value)
+    for name in ("tokens", "processed_keys"):
+        values = getattr(request, name, ())
+        if values:
+            getattr(part, name).extend(values[position] for position in positions)
+    return part
+
+
+def _settle_request(request: Request, tokens: Sequence[DeliveryToken], timeout_ms: int) -> SettleRequest:
+    match request:
+        case queue_pb2.AckRequest():
+            return SettleRequest(tokens, SettleKind.ACK, timeout_ms, processed_keys=tuple(request.processed_keys))
+        case queue_pb2.RetryRequest():
+            return SettleRequest(tokens, SettleKind.RETRY, timeout_ms, _delay_ms(request), error=request.error)
+        case queue_pb2.ParkRequest():
+            return SettleRequest(tokens, SettleKind.PARK, timeout_ms, reason=request.reason, error=request.error)
+        case _:
+            assert isinstance(request, queue_pb2.ReleaseRequest)
+            return SettleRequest(tokens, SettleKind.RELEASE, timeout_ms, undelivered=request.undelivered)
+
+
+def _delay_ms(request: queue_pb2.RetryRequest) -> int | None:
+    return duration_ms(request, "delay", None, low=0, high=DELAY_MS_MAX)
+
+
+def _batch_of(request: queue_pb2.AckAndPublishRequest, max_batch_bytes: int) -> CheckedBatch:
+    """The records, under an id that the same tokens always have."""
+    message_id = f"ack-{sha256(b''.join(request.tokens)).hexdigest()[:32]}"
+    batch = make_batch(request.records, message_id=message_id)
+    return check_batch(batch, max_batch_bytes=max_batch_bytes, field="records")
+
+
+def _publish_timeout_ms(request: queue_pb2.AckAndPublishRequest) -> int:
+    return duration_ms(request, "timeout", LIMIT_MS, low=1, high=TIMEOUT_MAX_MS)
+
+
+# -- checks ------------------------------------------------------------------------------------------------------------
+
+
+def _check(request: Request) -> None:
+    if not request.tokens:
+        raise InvalidArgument("names no message", field="tokens")
+    if len(request.tokens) > TOKENS_MAX:
+        raise InvalidArgument(f"{len(request.tokens)} tokens, at most {TOKENS_MAX}", field="tokens")
+    match request:
+        case queue_pb2.AckRequest():
+            _check_keys(request.processed_keys, len(request.tokens))
+            if request.HasField("transaction"):
+                check_transaction(request.transaction)
+                if request.processed_keys:
+                    raise InvalidArgument("cannot be remembered with a transaction", field="processed_keys")
+        case queue_pb2.RetryRequest():
+            _check_size(request.error.encode(), ERROR_BYTES_MAX, "error")
+            _delay_ms(request)
+        case queue_pb2.ParkRequest():
+            _check_size(request.reason.encode(), REASON_BYTES_MAX, "reason")
+            _check_size(request.error.encode(), ERROR_BYTES_MAX, "error")
+        case queue_pb2.ExtendRequest():
+            lease_ms_of(request, 0)
+
+
+def _check_publish(request: queue_pb2.AckAndPublishRequest) -> None:
+    if not 1 <= len(request.tokens) <= PUBLISH_TOKENS_MAX:
+        raise InvalidArgument(f"{len(request.tokens)} of them, not 1 to {PUBLISH_TOKENS_MAX}", field="tokens")
+    if not 1 <= len(request.records) <= PLAIN_RECORDS_MAX:
+        raise InvalidArgument(f"{len(request.records)} of them, not 1 to {PLAIN_RECORDS_MAX}", field="records")
+    if acks_of(request) not in (Acks.ALL, Acks.QUORUM):
+        raise InvalidArgument("an acknowledgement counts once it is committed: ALL or QUORUM", field="acks")
+    _check_unique(request.tokens, "tokens")
+    _check_keys(request.processed_keys, len(request.tokens))
+    _check_unique(request.processed_keys, "processed_keys")
+    _publish_timeout_ms(request)
+
+
+def _check_keys(keys: Sequence[bytes], tokens: int) -> None:
+    if keys and len(keys) != tokens:
+        raise InvalidArgument("one for each token, or none", field="processed_keys")
+    for position, key in enumerate(keys):
+        _check_size(key, PROCESSED_KEY_BYTES_MAX, f"processed_keys[{position}]")
+
+
+def _check_unique(values: Sequence[bytes], field: str) -> None:
+    seen: set[bytes] = set()
+    for position, value in enumerate(values):
+        if value and value in seen:
+            raise InvalidArgument("is there twice", field=f"{field}[{position}]")
+        seen.add(value)
+
+
+def _check_size(value: bytes, limit: int, field: str) -> None:
+    if len(value) > limit:
+        raise InvalidArgument(f"has {len(value)} bytes, at most {limit}", field=field)

@@ -1,0 +1,74 @@
+"""ListTemporaryQueues: the queues that RabbitMQ's clients keep in the memory of nodes. Each node tells of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from collections.abc import Iterable
+
+from raftmq.common.auth.rules import Resource
+from raftmq.common.ids import NodeId
+from raftmq.errors import RaftmqError, UnknownNode
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.methods import AtNode, MethodHandler
+from raftmq.node.broker.view import MetadataView
+from raftmq.v1 import queue_pb2
+
+METHOD = "/raftmq.v1.Queue/ListTemporaryQueues"
+LISTED_MAX = 1_000
+NODE_MS = 2_000
+"""How long another node may take."""
+
+
+class TemporaryQueueMethod:
+    def __init__(self, view: MetadataView, calls: CallDispatcher) -> None:
+        self._view = view
+        self._calls = calls
+
+    def entries(self) -> dict[str, MethodHandler]:
+        return {"Queue.ListTemporaryQueues": MethodHandler(self.list, reads=True, target=self._target)}
+
+    def _target(self, request: queue_pb2.ListTemporaryQueuesRequest) -> AtNode | None:
+        node = NodeId(request.node_id)
+        if node in (0, self._view.cluster.node_id):
+            return None
+        if node not in self._view.cluster.image.nodes:
+            raise UnknownNode(f"there is no node {node}", field="node_id")
+        return AtNode(node)
+
+    async def list(
+        self, request: queue_pb2.ListTemporaryQueuesRequest, context: CallContext
+    ) -> queue_pb2.ListTemporaryQueuesResponse:
+        response = queue_pb2.ListTemporaryQueuesResponse(header=self._view.controller_header())
+        sees = self._calls.sees(context.caller)
+        found = [
+            queue
+            for topic, queue in self._view.temporary_queues()
+            if request.name_contains in queue.name and sees(Resource.TOPIC, topic)
+        ]
+        response.total = len(found)
+        others = [] if request.node_id else sorted(self._view.cluster.image.nodes.keys() - {response.header.node_id})
+        answers = await asyncio.gather(*(self._ask(node, request.name_contains, context) for node in others))
+        for node, answer in zip(others, answers, strict=True):
+            if answer is None:
+                response.silent_nodes.append(node)
+            else:
+                found += answer.queues
+                response.total += answer.total
+        response.queues.extend(_fullest(found))
+        return response
+
+    async def _ask(self, node: int, text: str, context: CallContext) -> queue_pb2.ListTemporaryQueuesResponse | None:
+        request = queue_pb2.ListTemporaryQueuesRequest(node_id=node, name_contains=text)
+        try:
+            answer: queue_pb2.ListTemporaryQueuesResponse = await self._calls.call(
+                METHOD, request, context.narrowed(NODE_MS)
+            )
+        except RaftmqError:
+            return None
+        return answer
+
+
+def _fullest(queues: Iterable[queue_pb2.TemporaryQueue]) -> list[queue_pb2.TemporaryQueue]:
+    return heapq.nsmallest(LISTED_MAX, queues, key=lambda queue: (-queue.ready, queue.name))

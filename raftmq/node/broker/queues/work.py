@@ -1,0 +1,220 @@
+"""Work: Receive and all ways to settle messages in one stream. Each request is routed by itself, so any node serves it.
+
+    reader ──> credit ──> pull: Receive in a loop ──────────────┐
+       └─────> a task for each request that settles ── result ──┴──> client
+
+A refusal is a result like any other. The stream ends when the client has closed its side and has every result, or with
+the error of Receive; messages stay leased until their lease runs out. AckAndPublish may wait for room in the partition,
+so it is limited by itself: the next request is read meanwhile, because it may make the room.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from raftmq.common import grpc_status
+from raftmq.common.auth.callers import NODE
+from raftmq.errors import InvalidArgument, Overloaded, QueuePaused, RaftmqError
+from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.streams import Credit, Stream
+from raftmq.node.broker.queues import receive
+from raftmq.node.net.interceptor import told
+from raftmq.v1 import queue_pb2
+
+POLL_MS = 20_000
+"""How long one Receive waits; the client notices nothing of the next one."""
+MESSAGES_MAX = 1_000
+"""Of one answer."""
+SETTLING_MAX = 64
+"""Requests in flight that settle messages. Beyond that the stream is not read."""
+PUBLISHED_MAX = 64
+PUBLISHED_BYTES_MAX = 16 * 1024 * 1024
+"""Of AckAndPublish requests in flight; a single one may be larger."""
+RETRY_MS = 100
+LEAVE_MS = 2_000
+_PUBLISHING = "ack_and_publish"
+_METHODS = {
+    _PUBLISHING: "/raftmq.v1.Queue/AckAndPublish",
+    "ack": "/raftmq.v1.Queue/Ack",
+    "release": "/raftmq.v1.Queue/Release",
+    "retry": "/raftmq.v1.Queue/Retry",
+    "park": "/raftmq.v1.Queue/Park",
+    "extend": "/raftmq.v1.Queue/Extend",
+}
+
+
+async def serve_work(calls: CallDispatcher, stream: Stream) -> None:
+    """Serve one stream. Raises InvalidArgument, and what Receive raises."""
+    requests = stream.requests()
+    first = await stream.unless_ended(anext(requests, None))
+    if first is None:
+        return
+    if not first.HasField("subscription"):
+        raise InvalidArgument("is required in the first message", field="subscription")
+    worker = _Worker(calls, stream, first.subscription)
+    await worker.check()
+    pulling = asyncio.create_task(worker.pull(), name="queue-work")
+    pulling.add_done_callback(lambda task: _pass_on(stream, task))
+    try:
+        await stream.unless_ended(worker.read(requests))
+    except asyncio.CancelledError:
+        worker.leave()
+        raise
+    finally:
+        pulling.cancel()
+        await asyncio.wait({pulling})
+        try:
+            await worker.settled()
+        finally:
+            worker.give_way()
+
+
+class _Worker:
+    """One stream: its credit, and its requests in flight."""
+
+    def __init__(self, calls: CallDispatcher, stream: Stream, subscription: queue_pb2.ReceiveRequest) -> None:
+        self._calls = calls
+        self._stream = stream
+        self._subscription = subscription
+        self._credit = Credit()
+        self._settling: set[asyncio.Task[None]] = set()
+        self._published: dict[asyncio.Task[None], int] = {}
+        """AckAndPublish requests in flight, with their sizes."""
+        self._sending = asyncio.Lock()
+        self._is_single = False
+        """The group has one active worker."""
+
+    async def check(self) -> None:
+        """Raises what is wrong with the subscription."""
+        for field in ("attempt_id", "acks", "leave"):
+            if getattr(self._subscription, field):
+                raise InvalidArgument("is for one call, and this is many", field=f"subscription.{field}")
+        with _subscription_blamed():
+            await self._calls.target(
+                receive.METHOD, self._request(0), CallContext.starting(receive.LIMIT_MS, self._stream.caller)
+            )
+
+    async def read(self, requests: object) -> None:
+        """Serve requests until the client closes its side."""
+        async for request in requests:  # type: ignore[attr-defined]
+            which = request.WhichOneof("request")
+            if which == "credit":
+                self._credit.grant(request.credit.messages, request.credit.bytes)
+            elif which == _PUBLISHING:
+                await self._publish(request)
+            elif which in _METHODS:
+                while len(self._settling) >= SETTLING_MAX:
+                    await asyncio.wait(self._settling, return_when=asyncio.FIRST_COMPLETED)
+                task = asyncio.create_task(self._settle(which, request), name="queue-work-settle")
+                self._settling.add(task)
+                task.add_done_callback(self._settling.discard)
+            else:
+                raise InvalidArgument("only the first message subscribes", field="subscription")
+        await self.settled()
+
+    async def _publish(self, request: queue_pb2.WorkRequest) -> None:
+        size, taken = request.ByteSize(), sum(self._published.values())
+        if self._published and (len(self._published) >= PUBLISHED_MAX or taken + size > PUBLISHED_BYTES_MAX):
+            detail = f"{len(self._published)} of this stream are in flight, with {taken} bytes"
+            result = queue_pb2.VerdictResult(correlation_id=request.correlation_id)
+            result.error.CopyFrom(
+                grpc_status.to_message(Overloaded(detail, field=_PUBLISHING, retry_after_ms=RETRY_MS))
+            )
+            await self._send(queue_pb2.WorkResponse(verdict=result))
+            return
+        task = asyncio.create_task(self._settle(_PUBLISHING, request), name="queue-work-publish")
+        self._published[task] = size
+        task.add_done_callback(lambda done: self._published.pop(done, None))
+
+    async def settled(self) -> None:
+        """Return when every request in flight has its result."""
+        in_flight = {*self._settling, *self._published}
+        try:
+            if in_flight:
+                await asyncio.wait(in_flight)
+        except asyncio.CancelledError:
+            self.leave()
+            raise
+
+    def leave(self) -> None:
+        """The client has gone: records that wait for room are not published."""
+        for task in self._published:
+            task.cancel()
+
+    def give_way(self) -> None:
+        """The stream has ended: where only one worker is active, the next need not wait for this one."""
+        if self._is_single and self._subscription.worker:
+            request = self._request(0)
+            request.leave = True
+            context = CallContext.starting(LEAVE_MS, NODE)
+            receive.in_background(lambda: self._calls.call(receive.METHOD, request, context))
+
+    async def pull(self) -> None:
+        """Receive as far as there is credit."""
+        while await self._credit.positive():
+            request, context = self._request(POLL_MS), CallContext.starting(CALL_MAX_MS, self._stream.caller)
+            try:
+                with _subscription_blamed():
+                    answer = await self._calls.call(receive.METHOD, request, context)
+            except QueuePaused as paused:
+                await asyncio.sleep(max(100, paused.retry_after_ms) / 1000)
+                continue
+            self._is_single = answer.single_active_worker
+            if answer.messages:
+                size = sum(message.record.ByteSize() for message in answer.messages)
+                self._credit.spend(len(answer.messages), size)
+                await self._send(queue_pb2.WorkResponse(messages=answer))
+
+    def _request(self, wait_ms: int) -> queue_pb2.ReceiveRequest:
+        request = queue_pb2.ReceiveRequest()
+        request.CopyFrom(self._subscription)
+        request.max_messages = max(1, min(self._credit.items, MESSAGES_MAX))
+        request.max_bytes = max(1, min(self._credit.bytes, receive.BYTES_DEFAULT))
+        request.max_wait.FromMilliseconds(wait_ms)
+        return request
+
+    async def _settle(self, which: str, request: queue_pb2.WorkRequest) -> None:
+        result = queue_pb2.VerdictResult(correlation_id=request.correlation_id)
+        try:
+            context = CallContext.starting(CALL_MAX_MS, self._stream.caller)
+            answer = await self._calls.call(_METHODS[which], getattr(request, which), context)
+        except Exception as error:  # noqa: BLE001  one bad request must not end the stream
+            result.error.CopyFrom(told(self._stream.name, error))
+        else:
+            result.failures.extend(getattr(answer, "failures", ()))
+            result.already_processed.extend(getattr(answer, "already_processed", ()))
+            result.at_end.extend(getattr(answer, "at_end", ()))
+            if which == "extend" and answer.HasField("lease"):
+                result.lease.CopyFrom(answer.lease)
+            if which == _PUBLISHING and answer.HasField("receipt"):
+                result.receipt.CopyFrom(answer.receipt)
+        if which == _PUBLISHING and (task := asyncio.current_task()) is not None:
+            # A client that has this result may publish again at once: it must not find its own request in the way.
+            del self._published[task]
+            self._settling.add(task)
+            task.add_done_callback(self._settling.discard)
+        await self._send(queue_pb2.WorkResponse(verdict=result))
+
+    async def _send(self, response: queue_pb2.WorkResponse) -> None:
+        async with self._sending:
+            await self._stream.send(response)
+
+
+@contextmanager
+def _subscription_blamed() -> Iterator[None]:
+    """Name a wrong field as one of the stream's first message."""
+    try:
+        yield
+    except RaftmqError as error:
+        if error.field:
+            error.field = f"subscription.{error.field}"
+        raise
+
+
+def _pass_on(stream: Stream, task: asyncio.Task[None]) -> None:
+    """An error of ``pull`` ends the stream."""
+    if not task.cancelled() and (error := task.exception()) is not None:
+        stream.end(error if isinstance(error, Exception) else RuntimeError(repr(error)))

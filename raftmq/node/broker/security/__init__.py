@@ -1,0 +1,1 @@
+"""The checks that every call passes: authentication, authorization and quotas."""

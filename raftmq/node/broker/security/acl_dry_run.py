@@ -1,0 +1,94 @@
+"""What ``permissions:`` would refuse, on a node that asks for certificates and has no permissions yet.
+
+Each call is looked at as ``authorizer`` would look at it, and goes on whatever that finds. What is missing is
+remembered by user and name, not by call: it takes as long as with permissions, and no more memory than `MISSING_MAX`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from raftmq.common.auth.audit import client_address
+from raftmq.common.auth.callers import Caller, CallerKind
+from raftmq.common.auth.permissions import NAME_CHARACTERS, Permissions
+from raftmq.common.auth.rules import ANY_NAME, Operation, Resource, Rule, Rules, is_denied, is_own
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.errors import InvalidArgument, Unauthenticated
+from raftmq.node.broker.security.authorizer import checks_by_method
+
+ADMINISTRATORS = ("admin",)
+"""As in the section that ``raftmq init --tls`` writes."""
+USERS_KEPT_S = 86_400.0
+"""So that a job is known that runs each night."""
+HOSTS_KEPT_S = 3_600.0
+MISSING_MAX = 200
+HOSTS_MAX = 100
+
+_Missing = tuple[str, Resource, str, int]
+"""User, resource, name and operation."""
+KeyT = TypeVar("KeyT")
+
+
+class Rehearsal:
+    def __init__(
+        self,
+        rules: Callable[[], Rules],
+        clock: Callable[[], float] = time.monotonic,
+        image: Callable[[], MetadataImage] = MetadataImage,
+    ) -> None:
+        """`rules`: those of the moment. `clock`: seconds. `image`: what this node knows of the cluster now."""
+        self._rules = rules
+        self._image = image
+        self._clock = clock
+        self._permissions = Permissions(ADMINISTRATORS, rules)
+        self._checks = checks_by_method()
+        self._missing: OrderedDict[_Missing, float] = OrderedDict()
+        self._nameless: OrderedDict[str, float] = OrderedDict()
+
+    def look(self, method: str, request: Any, caller: Caller) -> None:
+        """Note what `caller` lacks for this call. Never raises."""
+        checks = self._checks.get(method)
+        if checks is None or caller.kind is CallerKind.NODE:
+            return
+        if caller.kind is not CallerKind.USER:
+            if host := client_address.get():
+                self._note(self._nameless, host, HOSTS_MAX)
+            return
+        for need, bit, names in checks:
+            try:
+                for _, name in names(request):
+                    has = self._permissions.rights(caller, need.resource, name) & bit
+                    if not has and not (need.unless and need.unless(request, caller, self._image())):
+                        missing = caller.name, need.resource, name[:NAME_CHARACTERS], bit
+                        self._note(self._missing, missing, MISSING_MAX)
+            except (InvalidArgument, Unauthenticated):
+                pass  # more names than any method takes: it says so itself. Or a login that is too old for this call
+
+    def _note(self, seen: OrderedDict[KeyT, float], what: KeyT, most: int) -> None:
+        seen[what] = self._clock()
+        seen.move_to_end(what)
+        if len(seen) > most:
+            seen.popitem(last=False)
+
+    def nameless(self) -> list[str]:
+        """Hosts whose clients have called without being a user, in plain text or with TLS."""
+        since = self._clock() - HOSTS_KEPT_S
+        return sorted(host for host, at in self._nameless.items() if at >= since)
+
+    def missing_rules(self) -> list[Rule]:
+        """Rules by which users could go on with what they do. Left out is what rules allow by now, and what they deny:
+        then it is meant to be refused."""
+        since, rules = self._clock() - USERS_KEPT_S, self._rules()
+        found: dict[tuple[str, Resource, str], int] = {}
+        for (user, resource, name, bit), at in self._missing.items():
+            if at < since or (resource is Resource.TOPIC and is_own(name)):
+                continue  # rules do not apply to raftmq's own topics
+            has = self._permissions.rights(Caller.user(user), resource, name) & bit
+            if not has and not is_denied(rules, user, resource, name, bit):
+                key = user, resource, name or ANY_NAME
+                found[key] = found.get(key, 0) | bit
+        describe = Operation.DESCRIBE.value  # comes with any other right
+        return [Rule(*key, allow=operations & ~describe or describe) for key, operations in sorted(found.items())]

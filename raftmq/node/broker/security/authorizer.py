@@ -1,0 +1,566 @@
+"""Who may call which method, with which names in the request.
+
+``NEEDS`` has a row for every method, and a method without a row is refused to everybody but this cluster itself. A test
+compares the rows with the services. Names are looked at, never what they stand for: a thing that the caller may not
+describe gets the same answer as a missing one, and neither takes longer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from functools import partial
+from operator import attrgetter
+from typing import Any, TypeVar
+
+from raftmq.common.auth.audit import AuditEvent, AuditLog
+from raftmq.common.auth.callers import Caller, CallerKind
+from raftmq.common.auth.permissions import Permissions, Sees, everything
+from raftmq.common.auth.producer_ids import ProducerOwners
+from raftmq.common.auth.rules import Operation, Resource
+from raftmq.common.frozen import frozen
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.errors import (
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    QueueFull,
+    RaftmqError,
+    Unauthenticated,
+    UnknownExchange,
+    UnknownGroup,
+    UnknownQueueGroup,
+    UnknownTopic,
+)
+from raftmq.node.broker.security import removal
+from raftmq.node.broker.security.redaction import retell_results, retold
+from raftmq.v1.access_pb2 import CreateAccessKeyResponse
+
+T = TypeVar("T")
+EVERY_NAME = "*"
+NAMES_MAX = 10_000
+"""In one field of a request: no method takes more, and looking at all of them would keep others waiting."""
+NAME_SHOWN = 100
+"""Characters of a name from a request that an error repeats."""
+
+
+@frozen
+class Need:
+    """An operation that the caller must be allowed to do."""
+
+    operation: Operation
+    resource: Resource
+    field: str = ""
+    """Where the request has the names: "topic", "topics[]" or "offsets[].topic". An empty one needs nothing: the method
+    itself refuses it, or means all by it, and leaves out what may not be described. "*": needed for all names. For the
+    cluster: none."""
+    missing: type[NotFound] | None = None
+    """The error of the method where there is no such thing. None: the method makes it."""
+    unless: Callable[[Any, Caller, MetadataImage], bool] | None = None
+    """Whether this request of this caller does not need it, as the cluster is now."""
+    purpose: str = ""
+    """What it is needed for, where the method's name does not say it."""
+
+
+READ, WRITE, CREATE, ALTER, DELETE, DESCRIBE = Operation
+TOPIC, GROUP, EXCHANGE, CLUSTER = Resource
+
+ANYBODY = None
+"""Also callers who have not signed in."""
+SIGNED_IN: tuple[Need, ...] = ()
+
+
+def _is_of_one_group(request: Any, caller: Caller, image: MetadataImage) -> bool:
+    """The message stays in the log, for others."""
+    return bool(request.group) and removal.passes_nothing_over(request, caller, image)
+
+
+def _is_gentle(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+    return not request.force
+
+
+def _relabels(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+    return bool(request.HasField("replaced_label"))
+
+
+def _has_no_groups(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+    return not request.queue_groups
+
+
+def _is_about_caller(request: Any, caller: Caller, _image: MetadataImage) -> bool:
+    return bool(request.user == caller.name)
+
+
+def _names_a_thing(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+    """Whether it is about something with a name, which has rights of its own."""
+    return request.WhichOneof("subject") in ("partition", "group", "queue")
+
+
+def _is_own_password(request: Any, caller: Caller, _image: MetadataImage) -> bool:
+    """A user changes the own password. To add one is something else: whoever has a certificate or token for some time
+    could stay for ever. So could who has copied a session: raises Unauthenticated unless the user was there just now.
+    Clients sign in anew then, and repeat the call."""
+    if not request.replace or request.name != caller.name:
+        return False
+    if time.time() > caller.proven_until_s:
+        raise Unauthenticated("a new password takes the old one: sign in anew by it, and repeat this")
+    return True
+
+
+def _topic(operation: Operation, field: str = "topic") -> Need:
+    return Need(operation, TOPIC, field, UnknownTopic)
+
+
+def _removal(unless: Callable[[Any, Caller, MetadataImage], bool], field: str = "topic") -> Need:
+    """What removes records takes the right to delete them, whatever it is called. `unless`: it removes none."""
+    return Need(DELETE, TOPIC, field, UnknownTopic, unless, "records would be removed by this")
+
+
+def _exchange(operation: Operation, field: str = "exchange") -> Need:
+    return Need(operation, EXCHANGE, field, UnknownExchange)
+
+
+_SEE_CLUSTER = (Need(DESCRIBE, CLUSTER),)
+_OPERATE = (Need(ALTER, CLUSTER),)
+_ADMINISTER = (Need(WRITE, CLUSTER),)
+"""Whoever changes users and rules can become anybody. Backups hold all records, and what passwords are checked by."""
+_WORK = (Need(READ, GROUP, "group", UnknownQueueGroup), _topic(READ))
+_ALTER_QUEUE = (Need(ALTER, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE))
+"""Queue groups of different topics may have the same name: whoever changes one needs its topic, too."""
+
+NEEDS: Mapping[str, tuple[Need, ...] | None] = {
+    "Broker.Produce": (_topic(WRITE),),
+    "Broker.ProduceStream": SIGNED_IN,  # each message is a Produce
+    "Broker.Fetch": (_topic(READ),),
+    "Broker.Subscribe": SIGNED_IN,  # it fetches
+    "Broker.ListOffsets": (_topic(DESCRIBE),),
+    "Broker.DescribeProducers": (_topic(DESCRIBE),),
+    "Broker.InitProducer": SIGNED_IN,
+    "Broker.GetMetadata": SIGNED_IN,
+    "Broker.GetServerInfo": SIGNED_IN,
+    # Its queue groups take what SetGroup takes, but for removal: whoever creates a topic says what it keeps.
+    "Admin.CreateTopic": (
+        Need(CREATE, TOPIC, "name"), Need(ALTER, GROUP, "queue_groups[].name"),
+        Need(READ, TOPIC, "name", unless=_has_no_groups), _topic(WRITE, "queue_groups[].settings.dead_letter_topic"),
+        Need(WRITE, EXCHANGE, "queue_groups[].settings.dead_letter_exchange"),
+        Need(DELETE, TOPIC, "name", unless=removal.creates_what_stays, purpose="it would be deleted when unused"),
+    ),
+    "Admin.CreateTopics": SIGNED_IN,  # each topic is a CreateTopic
+    "Admin.AlterTopic": (_topic(ALTER, "name"), _removal(removal.alters_no_retention, "name")),
+    "Admin.DeleteTopic": (_topic(DELETE, "name"),),
+    "Admin.DeleteRecords": (_topic(DELETE),),
+    "Admin.ListTopics": SIGNED_IN,
+    "Admin.DescribeTopic": (_topic(DESCRIBE, "name"),),
+    "Admin.SetQuota": _OPERATE,
+    "Admin.DeleteQuota": _OPERATE,
+    "Admin.ListQuotas": _SEE_CLUSTER,
+    "Cluster.DescribeCluster": _SEE_CLUSTER,
+    "Cluster.ListReplicas": _SEE_CLUSTER,
+    "Cluster.ListOperations": _SEE_CLUSTER,
+    "Cluster.GetOperation": _SEE_CLUSTER,
+    "Cluster.TransferLeader": _OPERATE,
+    "Cluster.RaiseClusterVersion": _OPERATE,
+    "Cluster.AddNode": _OPERATE,
+    "Cluster.DrainNode": _OPERATE,
+    "Cluster.RemoveNode": _OPERATE,
+    "Cluster.MoveReplica": _OPERATE,
+    "Cluster.RepairNode": _OPERATE,
+    "Cluster.Balance": _OPERATE,
+    "Cluster.Recover": _OPERATE,
+    "Cluster.CancelOperation": _OPERATE,
+    "Exchanges.DeclareExchange": (
+        Need(CREATE, EXCHANGE, "name", unless=_relabels), _exchange(WRITE, "alternate_exchange"),
+        Need(ALTER, EXCHANGE, "name", UnknownExchange, lambda *asked: not _relabels(*asked)),
+    ),
+    # By force, it is taken out of any other exchange that leads to it.
+    "Exchanges.DeleteExchange": (_exchange(DELETE, "name"), Need(ALTER, EXCHANGE, EVERY_NAME, unless=_is_gentle)),
+    "Exchanges.Bind": (_exchange(ALTER), _topic(WRITE, "binding.topic"), _exchange(WRITE, "binding.exchange")),
+    "Exchanges.Unbind": (_exchange(ALTER),),
+    "Exchanges.ListExchanges": SIGNED_IN,
+    "Exchanges.TraceRoute": (_exchange(DESCRIBE),),
+    "Exchanges.Publish": (_exchange(WRITE),),  # whoever bound the topics was allowed to write there
+    "Queue.Receive": (Need(READ, GROUP, "group"), _topic(READ)),
+    "Queue.Work": SIGNED_IN,  # it receives, and each message that settles is a call of its own
+    "Queue.Ack": _WORK,
+    "Queue.AckAndPublish": (*_WORK, _topic(WRITE)),
+    "Queue.Release": _WORK,
+    "Queue.Retry": _WORK,
+    "Queue.Park": _WORK,
+    "Queue.Extend": _WORK,
+    "Queue.Peek": _WORK,
+    "Queue.FindProcessedKeys": _WORK,
+    "Queue.SetGroup": (
+        Need(ALTER, GROUP, "group"), _topic(READ), _topic(WRITE, "settings.dead_letter_topic"),
+        Need(WRITE, EXCHANGE, "settings.dead_letter_exchange"), _removal(removal.sets_no_removal),
+    ),
+    "Queue.DeleteGroup": (Need(DELETE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
+    "Queue.ListGroups": (_topic(DESCRIBE),),
+    "Queue.ListTemporaryQueues": SIGNED_IN,  # each node leaves out what may not be seen
+    "Queue.DescribeGroup": (Need(DESCRIBE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
+    "Queue.Redrive": _ALTER_QUEUE,
+    "Queue.DropParked": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
+    "Queue.Purge": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
+    "Queue.SeekGroup": (*_ALTER_QUEUE, _removal(removal.passes_nothing_over)),
+    "Queue.ResumeGroup": _ALTER_QUEUE,
+    # Without a group the message is taken from all of them. Whoever may write may also take back.
+    "Queue.CancelScheduled": (*_ALTER_QUEUE, Need(WRITE, TOPIC, "topic", UnknownTopic, _is_of_one_group)),
+    "Groups.Heartbeat": (Need(READ, GROUP, "group"), _topic(READ, "topics[]")),
+    "Groups.Poll": (Need(READ, GROUP, "group", UnknownGroup), _topic(READ, "positions[].topic")),
+    "Groups.CommitOffsets": (Need(READ, GROUP, "group"), _topic(READ, "offsets[].topic")),
+    "Groups.FetchOffsets": (Need(DESCRIBE, GROUP, "group", UnknownGroup), _topic(DESCRIBE, "topics[].topic")),
+    "Groups.ListConsumerGroups": SIGNED_IN,
+    "Groups.DescribeConsumerGroup": (Need(DESCRIBE, GROUP, "group", UnknownGroup),),
+    "Groups.ResetOffsets": (
+        Need(ALTER, GROUP, "group"), _topic(DESCRIBE, "topic.topic"),
+        _removal(removal.resets_nothing_kept, "topic.topic"),
+    ),
+    "Groups.DeleteOffsets": (
+        Need(ALTER, GROUP, "group", UnknownGroup), _topic(DESCRIBE, "topic.topic"),
+        _removal(removal.resets_nothing_kept, "topic.topic"),
+    ),
+    "Groups.DeleteConsumerGroup": (Need(DELETE, GROUP, "group", UnknownGroup),),
+    # An id is its user's own, as producer ids are.
+    "Transactions.BeginTransaction": SIGNED_IN,
+    "Transactions.EndTransaction": SIGNED_IN,
+    "Transactions.Enlist": (_topic(WRITE, "partitions[].topic"), Need(READ, GROUP, "groups[]")),
+    "Transactions.ListTransactions": _SEE_CLUSTER,
+    "Transactions.DescribeTransaction": _SEE_CLUSTER,
+    "Transactions.AbortTransaction": _OPERATE,
+    "Access.Login": ANYBODY,
+    "Access.Logout": SIGNED_IN,
+    "Access.WhoAmI": SIGNED_IN,
+    "Access.SetUser": (Need(WRITE, CLUSTER, unless=_is_own_password),),
+    "Access.DeleteUser": _ADMINISTER,
+    "Access.ListUsers": _SEE_CLUSTER,
+    # Not even one's own: whoever has a certificate or a token for some time could stay for ever.
+    "Access.CreateAccessKey": _ADMINISTER,
+    "Access.DeleteAccessKey": _ADMINISTER,
+    "Access.ListAccessKeys": (Need(DESCRIBE, CLUSTER, unless=_is_about_caller),),
+    "Monitoring.GetOverview": _SEE_CLUSTER,
+    "Monitoring.GetHistory": _SEE_CLUSTER,
+    "Monitoring.ListTopicActivity": SIGNED_IN,
+    "Monitoring.ListGroupActivity": SIGNED_IN,
+    "Monitoring.ListQueueActivity": SIGNED_IN,
+    "Monitoring.Explain": (
+        Need(DESCRIBE, CLUSTER, unless=_names_a_thing),
+        _topic(DESCRIBE, "partition.topic"), Need(DESCRIBE, GROUP, "group", UnknownGroup),
+        Need(DESCRIBE, GROUP, "queue.group", UnknownQueueGroup), _topic(DESCRIBE, "queue.topic"),
+    ),
+    "Monitoring.TraceRecord": (_topic(READ),),
+    "Monitoring.SearchRecords": (_topic(READ),),
+    "Monitoring.ScanPartition": (_topic(READ, "search.topic"),),
+    "Monitoring.FindKey": SIGNED_IN,  # it searches each topic as the caller
+    "Monitoring.ListConcerns": _SEE_CLUSTER,
+    "Monitoring.CountDeadLetters": _WORK,
+    "Monitoring.ListMessages": _WORK,
+    "Monitoring.DescribeSettings": (Need(DESCRIBE, GROUP, "group", UnknownQueueGroup), _topic(DESCRIBE)),
+    "Plans.MakePlan": SIGNED_IN,  # and what the calls of the plan need
+    "Plans.ApplyPlan": SIGNED_IN,
+    "Backup.GetLogEnd": _ADMINISTER,
+    "Backup.ReadLog": _ADMINISTER,
+    "Backup.ReadState": _ADMINISTER,
+    "Access.AddRules": _ADMINISTER,
+    "Access.RemoveRules": _ADMINISTER,
+    "Access.ListRules": (Need(DESCRIBE, CLUSTER, unless=_is_about_caller),),
+}  # fmt: skip
+"""By ``Service.Method``. The needs are checked in their order."""
+
+ITSELF = ""
+"""In place of a row's field: the row is a name."""
+LISTS: Mapping[str, Mapping[str, Mapping[str, Resource]]] = {
+    "Broker.GetMetadata": {"topics": {"name": TOPIC}},
+    "Admin.ListTopics": {"topics": {"name": TOPIC}},
+    "Exchanges.ListExchanges": {"exchanges": {"name": EXCHANGE}},
+    "Queue.ListGroups": {"groups": {"group": GROUP, "topic": TOPIC}},
+    "Groups.ListConsumerGroups": {"groups": {"group": GROUP}, "groups[].topics": {ITSELF: TOPIC}},
+    "Groups.DescribeConsumerGroup": {
+        "partitions": {"topic": TOPIC}, "members[].topics": {ITSELF: TOPIC},
+        "members[].assigned": {"topic": TOPIC}, "members[].revoking": {"topic": TOPIC},
+    },
+    "Groups.FetchOffsets": {"offsets": {"topic": TOPIC}, "assigned": {"topic": TOPIC}, "in_doubt": {"topic": TOPIC}},
+    "Monitoring.ListTopicActivity": {"topics": {"topic": TOPIC}},
+    "Monitoring.ListGroupActivity": {"groups": {"group": GROUP}, "groups[].topics": {ITSELF: TOPIC}},
+    "Monitoring.ListQueueActivity": {"queues": {"group": GROUP, "topic": TOPIC}},
+    "Monitoring.TraceRecord": {"events": {"group": GROUP}},
+}  # fmt: skip
+"""Methods whose answers leave out what the caller may not describe: the fields with rows, and what a row names. Whoever
+counts rows, or cuts them into pages, has to choose them by ``Authorizer.sees`` before."""
+
+WAITING = frozenset({"Broker.Fetch", "Queue.Receive", "Groups.Heartbeat", "Groups.Poll"})
+"""Methods that may wait for a minute: the right to an answer may be gone by then."""
+
+
+PRODUCE, INIT_PRODUCER = "/raftmq.v1.Broker/Produce", "/raftmq.v1.Broker/InitProducer"
+PUBLISH, ACK_AND_PUBLISH = "/raftmq.v1.Exchanges/Publish", "/raftmq.v1.Queue/AckAndPublish"
+TRANSACTIONAL = frozenset(
+    {
+        PRODUCE, "/raftmq.v1.Groups/CommitOffsets", "/raftmq.v1.Queue/Ack", "/raftmq.v1.Transactions/EndTransaction",
+        "/raftmq.v1.Transactions/Enlist",
+    }
+)  # fmt: skip
+"""Methods whose requests may belong to a transaction, in their field of this name."""
+
+
+class Authorizer:
+    def __init__(
+        self,
+        permissions: Permissions,
+        owners: ProducerOwners | None = None,
+        image: Callable[[], MetadataImage] = MetadataImage,
+    ) -> None:
+        """`owners`: None: producer ids belong to nobody. `image`: what this node knows of the cluster now."""
+        self.permissions = permissions
+        self._image = image
+        self._owners = owners
+        self.audit: AuditLog | None = None
+        """The server sets it."""
+        self.administrative = {full_name(name) for name, needs in NEEDS.items() if _changes(needs)} - {
+            full_name("Backup.ReadLog")  # thousands of calls, each after a GetLogEnd
+        }
+        """Methods whose every call is in the audit log."""
+        self._of_access = {name for name in self.administrative if name.startswith(full_name("Access."))}
+        self._checks = checks_by_method()
+        self._lists = {full_name(name): listed for name, listed in LISTS.items()}
+        self._waiting_methods = {full_name(name) for name in WAITING}
+        self.special_answers = {
+            *self._lists, *self._waiting_methods, INIT_PRODUCER, PRODUCE, PUBLISH, ACK_AND_PUBLISH,
+        }  # fmt: skip
+        """Methods whose answers have to pass ``answer``."""
+        self._waiting: dict[asyncio.Timeout, Callable[[], None]] = {}
+        """Calls under way, with their checks."""
+
+    def check(self, method: str, request: Any, caller: Caller) -> None:
+        """Raises Unauthenticated, PermissionDenied, or the NotFound that a missing thing would get."""
+        if caller.kind is CallerKind.NODE:
+            return
+        for need, bit, names in self._needed(method, caller):
+            for field, name in names(request):
+                rights = self.permissions.rights(caller, need.resource, name)
+                if not rights & bit and not (need.unless and need.unless(request, caller, self._image())):
+                    self._note_refusal(method, caller, "PERMISSION_DENIED", _thing(need, name))
+                    is_known = bool(rights & DESCRIBE) or self.permissions.has_seen(caller, need.resource, name)
+                    raise _refusal(caller, need, field, name, is_known=is_known)
+        if method == PRODUCE and (producer := request.batch.header.producer_id):
+            self.expect_owner(caller, producer, "batch.header.producer_id")
+        if method in TRANSACTIONAL and request.HasField("transaction"):
+            self.expect_owner(caller, request.transaction.producer_id, "transaction.producer_id")
+
+    def expect_owner(self, caller: Caller, producer_id: int, field: str) -> None:
+        """Raises PermissionDenied if the producer, and with it its transactions, belongs to another user."""
+        if self._owners is not None and caller.kind is not CallerKind.NODE:
+            self._owners.check(caller, producer_id, field)
+
+    async def own(self, caller: Caller, producer_id: int) -> int:
+        """A new producer id, or the first of some in a row, as those of `caller`."""
+        return (
+            producer_id
+            if self._owners is None or caller.kind is CallerKind.NODE
+            else await self._owners.own(caller, producer_id)
+        )
+
+    def check_stream(self, method: str, caller: Caller) -> None:
+        """As ``check``, for a stream that begins. Its requests are calls of their own, so it has no names."""
+        try:
+            self.check(method, None, caller)
+        except RaftmqError as error:
+            if method in self.administrative:
+                self._note_change(method, None, caller, error.reason)
+            raise
+        if method in self.administrative:
+            self._note_change(method, None, caller, "OK")
+
+    def _needed(self, method: str, caller: Caller) -> list[Check]:
+        if method not in self._checks:
+            raise PermissionDenied(f"nobody may call {method[:NAME_SHOWN]}: this node does not know what it needs")
+        checks = self._checks[method]
+        if checks is None:
+            return []
+        if caller.kind is not CallerKind.USER:
+            self._note_refusal(method, caller, "UNAUTHENTICATED")
+            raise Unauthenticated("this cluster asks who is calling: sign in, or show a client certificate")
+        return checks
+
+    # -- the audit log -----------------------------------------------------------------------------------------------
+
+    def _note_refusal(self, method: str, caller: Caller, reason: str, *resources: str) -> None:
+        if self.audit is not None and method not in self.administrative:
+            self.audit.refused(AuditEvent(caller, _short(method), resources, reason))
+
+    def notes(self, method: str, *, forwarded: bool) -> bool:
+        """Whether a call has a line in this node's audit log. Its client's node writes that. Who changes users and
+        rules is also noted where it is decided: the other node may keep no log, or not belong to the cluster."""
+        return method in (self._of_access if forwarded else self.administrative)
+
+    async def noted(self, method: str, request: Any, caller: Caller, answer: Awaitable[T]) -> T:
+        """`answer` to an administrative call; what became of it is in the log then."""
+        try:
+            response = await answer
+        except RaftmqError as error:
+            self._note_change(method, request, caller, error.reason)
+            raise
+        self._note_change(method, request, caller, "OK", *_keys_changed(method, request, response))
+        return response
+
+    def _note_change(self, method: str, request: Any, caller: Caller, outcome: str, *more: str) -> None:
+        if self.audit is None or (caller.kind is CallerKind.NODE and method not in self._of_access):
+            return
+        checks = self._checks[method] or ()
+        resources = dict.fromkeys(_thing(need, name) for need, _, names in checks for _, name in names(request))
+        event = AuditEvent(caller, _short(method), (*resources, *more), outcome)
+        if outcome in ("PERMISSION_DENIED", "UNAUTHENTICATED"):
+            self.audit.refused(event)
+        else:
+            self.audit.changed(event)
+
+    # -- answers -----------------------------------------------------------------------------------------------------
+
+    async def answer(self, method: str, request: Any, caller: Caller, answer: Awaitable[Any]) -> Any:
+        """`answer`, the response to `request`, without rows that `caller` may not describe. Raises PermissionDenied if
+        it takes so long that the rights are gone meanwhile."""
+        if caller.kind is CallerKind.NODE:
+            return await answer
+        if method in self._waiting_methods:
+            return await self._while_allowed(lambda: self.check(method, request, caller), caller, answer)
+        try:
+            response = await answer
+        except QueueFull as error:
+            raise retold(error, self.sees(caller)) from None
+        if method == PUBLISH:
+            retell_results(response, self.sees(caller))
+        if method == INIT_PRODUCER and not request.producer_id:
+            response.producer_id = await self.own(caller, response.producer_id)
+        if method in self._lists:
+            sees = self.sees(caller)
+            for path, names in self._lists[method].items():
+                _trim(response, path, names, sees)
+        return response
+
+    def sees(self, caller: Caller) -> Sees:
+        """Whether `caller` may describe a thing, by its kind and name."""
+        return everything if caller.kind is CallerKind.NODE else partial(self.permissions.may_describe, caller)
+
+    async def serve_stream(self, method: str, caller: Caller, serving: Awaitable[None]) -> None:
+        """Wait for a stream's end. Raises PermissionDenied if the right to it is gone before."""
+        await self._while_allowed(lambda: self.check(method, None, caller), caller, serving)
+
+    async def _while_allowed(self, check: Callable[[], None], caller: Caller, answer: Awaitable[T]) -> T:
+        try:
+            async with asyncio.timeout(None) as waiting:
+                self._waiting[waiting] = check
+                try:
+                    return await answer
+                finally:
+                    del self._waiting[waiting]
+        except TimeoutError:
+            if not waiting.expired():
+                raise
+            raise PermissionDenied(f"{caller} has lost the right to go on with this call") from None
+
+    def rules_changed(self) -> None:
+        """End the calls that wait for something which their callers may not have any more."""
+        for waiting, check in list(self._waiting.items()):
+            try:
+                check()
+            except RaftmqError:
+                if not waiting.expired():
+                    waiting.reschedule(asyncio.get_running_loop().time())
+
+
+def _trim(message: Any, path: str, names: Mapping[str, Resource], sees: Sees) -> None:
+    """Leave out the rows at `path` that name what may not be seen. An empty name names nothing."""
+    field, _, below = path.partition("[].")
+    rows = getattr(message, field)
+    if below:
+        for row in rows:
+            _trim(row, below, names, sees)
+        return
+    kept = [row for row in rows if all(_is_seen(row, name, resource, sees) for name, resource in names.items())]
+    if len(kept) < len(rows):
+        del rows[:]
+        rows.extend(kept)
+
+
+def _is_seen(row: Any, field: str, resource: Resource, sees: Sees) -> bool:
+    name = row if field == ITSELF else getattr(row, field)
+    return not name or sees(resource, name)
+
+
+def _refusal(caller: Caller, need: Need, field: str, name: str, *, is_known: bool) -> RaftmqError:
+    """`is_known`: the caller may know, or has known, whether there is a `name`."""
+    resource, shown = need.resource.name.lower(), name[:NAME_SHOWN]
+    if need.missing is not None and not is_known:
+        return need.missing(f"there is no {resource} {shown!r} that {caller} may see", field=field)
+    operation = (need.operation.name or "").lower()
+    thing = "the cluster" if need.resource is CLUSTER else f"{resource} {shown!r}"
+    return PermissionDenied(
+        f"{caller} may not {operation} {thing}" + (f": {need.purpose}" if need.purpose else ""),
+        field=field,
+        metadata={"operation": operation, "resource": resource, "name": shown},
+    )
+
+
+def _changes(needs: tuple[Need, ...] | None) -> bool:
+    """Whether a method that needs this changes more than records and positions."""
+    return any(
+        need.operation in (CREATE, ALTER, DELETE) or (need.resource is CLUSTER and need.operation is WRITE)
+        for need in needs or ()
+    )
+
+
+def _keys_changed(method: str, request: Any, response: Any) -> tuple[str, ...]:
+    """For the audit log. `response`: a message, or its bytes."""
+    if method == full_name("Access.CreateAccessKey"):
+        key = (CreateAccessKeyResponse.FromString(response) if isinstance(response, bytes) else response).key
+        return f"user {key.user}", f"access key {key.key_id}"
+    return (f"access key {request.key_id}",) if method == full_name("Access.DeleteAccessKey") else ()
+
+
+def _thing(need: Need, name: str) -> str:
+    return "cluster" if need.resource is CLUSTER else f"{need.resource.name.lower()} {name}"
+
+
+def full_name(method: str) -> str:
+    """Of ``Service.Method``, as gRPC has it."""
+    return f"/raftmq.v1.{method.replace('.', '/')}"
+
+
+def _short(method: str) -> str:
+    return method.removeprefix("/raftmq.v1.").replace("/", ".")
+
+
+# -- names in requests -------------------------------------------------------------------------------------------------
+
+Names = Callable[[Any], "Iterator[tuple[str, str]] | tuple[tuple[str, str], ...]"]
+Check = tuple[Need, int, Names]
+"""What is needed, its operation as a bit, and what finds (field, name) in a request."""
+
+
+def checks_by_method() -> dict[str, list[Check] | None]:
+    """``NEEDS``, ready for use. None: anybody may call the method."""
+    return {
+        full_name(name): None if needs is None else [(need, need.operation.value, _names(need)) for need in needs]
+        for name, needs in NEEDS.items()
+    }
+
+
+def _names(need: Need) -> Names:
+    path = need.field
+    if not path or path == EVERY_NAME:
+        return lambda _request: (("", path),)
+    before, is_list, behind = path.partition("[]")
+    value = attrgetter(before)
+    if not is_list:
+        return lambda request: ((path, name),) if (name := value(request)) else ()
+    name_in = attrgetter(behind.removeprefix(".")) if behind else str
+
+    def listed(request: Any) -> Iterator[tuple[str, str]]:
+        rows = value(request)
+        if len(rows) > NAMES_MAX:
+            raise InvalidArgument(f"{len(rows)} of them, at most {NAMES_MAX}", field=before)
+        for position, row in enumerate(rows):
+            name = name_in(row)
+            if name:
+                yield f"{before}[{position}]{behind}", name
+
+    return listed

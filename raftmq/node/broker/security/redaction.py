@@ -1,0 +1,55 @@
+"""Refusals that name a group: a producer is told who holds it back, if it may see who that is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+from raftmq.common import grpc_status
+from raftmq.common.auth.permissions import Sees
+from raftmq.common.auth.rules import Resource
+from raftmq.errors import QueueFull
+from raftmq.node.broker.dispatch.methods import Respond
+from raftmq.v1 import exchanges_pb2
+
+
+def retold(error: QueueFull, sees: Sees) -> QueueFull:
+    """`error` without the groups that may not be seen."""
+    told = error.copy()
+    for key, phrase in _groups(error):
+        if not sees(Resource.GROUP, phrase.rpartition(" ")[2]):
+            told.metadata = {name: value for name, value in told.metadata.items() if name != key}
+            told.message = told.message.replace(phrase, "a group")
+    return told
+
+
+def _groups(error: QueueFull) -> Iterator[tuple[str, str]]:
+    """The metadata that name a group, and how the text has it."""
+    if queue := error.metadata.get("queue_group"):
+        yield "queue_group", f"queue group {queue}"
+    if behind := error.metadata.get("behind"):  # "consumer group billing"
+        yield "behind", behind
+
+
+def retelling(settle: Respond, sees: Sees) -> Respond:
+    """`settle`, given refusals that are `retold`."""
+
+    def outcome(made: Callable[[], Any]) -> Any:
+        try:
+            return made()
+        except QueueFull as error:
+            raise retold(error, sees) from None
+
+    return lambda made: settle(partial(outcome, made))
+
+
+def retell_results(response: exchanges_pb2.PublishResponse, sees: Sees) -> None:
+    """Of a publication, whose topics are written to by this cluster and not by its publisher."""
+    for result in response.results:
+        parts: tuple[Any, ...] = (result, *result.partitions)
+        for part in parts:
+            if part.HasField("error"):
+                error = grpc_status.from_message(part.error)
+                if isinstance(error, QueueFull):
+                    part.error.CopyFrom(grpc_status.to_message(retold(error, sees)))

@@ -1,0 +1,107 @@
+"""Which requests have records removed that would stay without them, though they do not say so: a shorter retention, a
+topic that is to keep only the newest record of each key, or to end when unused, and messages that a queue passes over
+where the log keeps nothing that its queue groups are done with.
+
+Whoever may alter a topic or a group may not delete for that. Each function tells of one kind of request, by what the
+cluster's metadata says now, that it removes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from math import inf
+from typing import Any
+
+from raftmq.common.auth.callers import Caller
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.settings import (
+    NO_LIMIT,
+    QUEUE_GROUP_SETTINGS,
+    TOPIC_SETTINGS,
+    DepthLimit,
+    QueueSettings,
+    TopicSettings,
+)
+
+KEEPS_LOG = QueueSettings().retention
+"""What groups are done with stays for as long as the topic's own retention says."""
+
+
+def alters_no_retention(request: Any, _caller: Caller, image: MetadataImage) -> bool:
+    """AlterTopic: at least as much is kept as before."""
+    topic = image.topics.get(request.name)
+    if topic is None:
+        return True
+    changes: dict[str, Any] = TOPIC_SETTINGS.given(request)
+    wanted = replace(topic.settings, **changes)
+    return _keeps_as_much(topic.settings, wanted) and not _drops_more(topic.settings.depth, wanted.depth)
+
+
+def creates_what_stays(request: Any, _caller: Caller, _image: MetadataImage) -> bool:
+    """CreateTopic: the topic is not deleted for being unused."""
+    return not TOPIC_SETTINGS.given(request).get("unused_ms")
+
+
+def _keeps_as_much(present: TopicSettings, wanted: TopicSettings) -> bool:
+    """By age and size, and of what newer records have replaced."""
+    after, before = _limits(wanted), _limits(present)
+    return all(limit >= former for limit, former in zip(after, before, strict=True))
+
+
+def _limits(settings: TopicSettings) -> tuple[float, ...]:
+    """For how long, and how many bytes, records stay at least; replaced ones, deletions, and an unused topic, too."""
+    kept = (settings.retention_ms or inf, settings.retention_bytes or inf) if settings.deletes else (inf, inf)
+    replaced = (settings.min_compaction_lag_ms, settings.delete_retention_ms) if settings.compacts else (inf, inf)
+    return (*kept, *replaced, settings.unused_ms or inf)
+
+
+def _drops_more(present: DepthLimit, wanted: DepthLimit) -> bool:
+    """Whether records or messages beyond a limit are dropped that stayed before."""
+    if not wanted or wanted.holds_back:
+        return False
+    before = NO_LIMIT if present.holds_back else present
+    limits = ("max_records", "max_bytes", "max_age_ms")
+    if any((getattr(wanted, name) or inf) < (getattr(before, name) or inf) for name in limits):
+        return True
+    return (wanted.overflow, wanted.sample_one_in) != (before.overflow, before.sample_one_in)
+
+
+def sets_no_removal(request: Any, caller: Caller, image: MetadataImage) -> bool:
+    """SetGroup: the group has nothing removed from the log that stayed before."""
+    given: dict[str, Any] = QUEUE_GROUP_SETTINGS.given(request.settings)
+    wanted = QueueSettings(**given)
+    known = next((group for group in _groups(image, request.topic) if group.name == request.group), None)
+    present = QueueSettings() if known is None else known.settings
+    if wanted.retention not in (KEEPS_LOG, present.retention):
+        return False
+    drops = _drops_more(present.depth, wanted.depth) or _loses_more(present, wanted)
+    return not drops or (wanted.retention == KEEPS_LOG and passes_nothing_over(request, caller, image))
+
+
+def _loses_more(present: QueueSettings, wanted: QueueSettings) -> bool:
+    """Whether a group is done with messages without a worker's word that it kept before: sooner, or without parking."""
+    if any(
+        getattr(wanted, name) == "drop" != getattr(present, name) for name in ("at_end", "at_expiry", "at_overflow")
+    ):
+        return True
+    limits = ("message_ttl_ms", "deliveries_max") if wanted.at_end == "drop" else ("message_ttl_ms",)
+    return any((getattr(wanted, name) or inf) < (getattr(present, name) or inf) for name in limits)
+
+
+def passes_nothing_over(request: Any, _caller: Caller, image: MetadataImage) -> bool:
+    """Requests after which a queue group is done with messages that no worker has had: the log keeps them."""
+    return all(group.settings.retention == KEEPS_LOG for group in _groups(image, request.topic))
+
+
+def resets_nothing_kept(request: Any, _caller: Caller, image: MetadataImage) -> bool:
+    """Requests that move or forget the offsets of a consumer group: no queue group has records removed by them."""
+    return all(group.settings.retention != "all_groups" for group in _groups(image, request.topic.topic))
+
+
+def _groups(image: MetadataImage, name: str) -> Iterator[QueueGroupRecord]:
+    """The queue groups of a topic."""
+    topic = image.topics.get(name)
+    if topic is not None:
+        yield from image.queue_groups_of(topic.topic_id)

@@ -1,0 +1,351 @@
+"""The service Transactions, and how the leaders of partitions and consumer groups use it: before anything of a
+transaction is taken there, its coordinator has to know of that part."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+
+from raftmq.common.auth.callers import NODE
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, ProducerId
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.metadata.topics import GROUPS_TOPIC, TRANSACTIONS_TOPIC
+from raftmq.core.records.batch import partition_for_key
+from raftmq.core.transactions.transaction import GROUPS_MAX, PARTS_MAX, State, Transaction
+from raftmq.errors import InvalidArgument, NotReady, UnknownTopic, UnknownTransaction
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fan_out import Answers, complete, is_error
+from raftmq.node.broker.dispatch.fields import check_transaction, duration_ms, milliseconds, transaction_id
+from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
+from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.coordinator.transactions import TransactionCoordinator
+from raftmq.node.replica.leader.append import Ack, AppendRequest
+from raftmq.node.replica.leader.transactions import NotEnlisted
+from raftmq.v1 import transactions_pb2, types_pb2
+
+LIMIT_MS = 10_000
+CREATE_WITHIN_MS = 10_000
+OPEN_DEFAULT_MS, OPEN_MIN_MS, OPEN_MAX_MS = 60_000, 1_000, 900_000
+"""How long a transaction may be open."""
+BEGIN, ENLIST = "/raftmq.v1.Transactions/BeginTransaction", "/raftmq.v1.Transactions/Enlist"
+ENLIST_MS = 10_000
+
+
+class TransactionService:
+    """See the module docstring."""
+
+    def __init__(
+        self,
+        view: MetadataView,
+        calls: CallDispatcher,
+        coordinator: TransactionCoordinator,
+        authorizer: Authorizer | None = None,
+    ) -> None:
+        self._view = view
+        self._calls = calls
+        self._coordinator = coordinator
+        self._authorizer = authorizer
+
+    def entries(self) -> dict[str, MethodHandler]:
+        of_transaction: Callable[..., Target] = self._target_of_transaction
+        return {
+            "Transactions.BeginTransaction": MethodHandler(self.begin, reads=False, target=self._begin_target),
+            "Transactions.EndTransaction": MethodHandler(self.end, reads=False, target=of_transaction),
+            "Transactions.Enlist": MethodHandler(self.enlist, reads=False, target=of_transaction),
+            "Transactions.AbortTransaction": MethodHandler(self.abort, reads=False, target=self._named_target),
+            "Transactions.DescribeTransaction": MethodHandler(self.describe, reads=True, target=self._named_target),
+            "Transactions.ListTransactions": MethodHandler(self.list, reads=True, target=self._list_target),
+        }
+
+    # -- who coordinates -------------------------------------------------------------------------------------------
+
+    def coordinator_of(self, name: str) -> GroupId:
+        """The Raft group of a transactional id. Raises UnknownTransaction where there are none at all, and NotReady
+        where this node may only not know of them."""
+        topic = self._view.cluster.image.topics.get(TRANSACTIONS_TOPIC)
+        if topic is not None:
+            return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
+        if not self._view.cluster.is_current():
+            raise NotReady("this node has yet to learn from the controller which transactions there are")
+        raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
+
+    def _begin_target(self, request: transactions_pb2.BeginTransactionRequest) -> Target | None:
+        transaction_id(request.id)
+        _open_ms(request)
+        if TRANSACTIONS_TOPIC not in self._view.cluster.image.topics:
+            return None  # this node has the topic made first, and says what is in the way
+        return Target(self.coordinator_of(request.id), LIMIT_MS)
+
+    def _target_of_transaction(
+        self, request: transactions_pb2.EndTransactionRequest | transactions_pb2.EnlistRequest
+    ) -> Target:
+        check_transaction(request.transaction)
+        if isinstance(request, transactions_pb2.EnlistRequest):
+            if len(request.partitions) > PARTS_MAX:
+                raise InvalidArgument(f"{len(request.partitions)} of them, at most {PARTS_MAX}", field="partitions")
+            if len(request.groups) > GROUPS_MAX:
+                raise InvalidArgument(f"{len(request.groups)} of them, at most {GROUPS_MAX}", field="groups")
+        return Target(self.coordinator_of(request.transaction.id), LIMIT_MS)
+
+    def _named_target(
+        self, request: transactions_pb2.DescribeTransactionRequest | transactions_pb2.AbortTransactionRequest
+    ) -> Target:
+        transaction_id(request.id)
+        return Target(self.coordinator_of(request.id), LIMIT_MS)
+
+    # -- calls -----------------------------------------------------------------------------------------------------
+
+    async def begin(
+        self, request: transactions_pb2.BeginTransactionRequest, context: CallContext
+    ) -> transactions_pb2.BeginTransactionResponse:
+        if TRANSACTIONS_TOPIC not in self._view.cluster.image.topics:
+            await self._view.cluster.ensure_transactions_topic(context.within(CREATE_WITHIN_MS))
+            await self._view.cluster.catch_up(context.within(CREATE_WITHIN_MS))
+            if TRANSACTIONS_TOPIC not in self._view.cluster.image.topics:
+                raise NotReady("this node has yet to hear of the coordinators, which were just created")
+            answer: transactions_pb2.BeginTransactionResponse = await self._calls.call(BEGIN, request, context)
+            return answer
+        at = self.coordinator_of(request.id)
+        known = self._coordinator.machine(at).transactions.get(request.id)
+        if known is not None and self._authorizer is not None:
+            self._authorizer.expect_owner(context.caller, known.producer_id, "id")
+        expected = (request.producer_id, request.producer_epoch) if request.producer_id else None
+        taken = await self._coordinator.begin(
+            at, request.id, expected, _open_ms(request), partial(self._new_id, context), context.within(LIMIT_MS)
+        )
+        return transactions_pb2.BeginTransactionResponse(
+            header=self._view.header(at), producer_id=taken.producer_id, producer_epoch=taken.epoch
+        )
+
+    async def _new_id(self, context: CallContext) -> ProducerId:
+        found = await self._view.cluster.producer_ids.allocate(1, context.within(LIMIT_MS))
+        if self._authorizer is not None:
+            found = await self._authorizer.own(context.caller, found)
+        return ProducerId(found)
+
+    async def end(
+        self, request: transactions_pb2.EndTransactionRequest, context: CallContext
+    ) -> transactions_pb2.EndTransactionResponse:
+        transaction = request.transaction
+        at = self.coordinator_of(transaction.id)
+        ended = await self._coordinator.end(
+            at, transaction.id, (transaction.producer_id, transaction.producer_epoch), context.within(LIMIT_MS),
+            commit=request.commit, keep_epoch=request.keep_epoch,
+        )  # fmt: skip
+        return transactions_pb2.EndTransactionResponse(
+            header=self._view.header(at), producer_id=ended.producer_id, producer_epoch=ended.epoch
+        )
+
+    async def enlist(
+        self, request: transactions_pb2.EnlistRequest, context: CallContext
+    ) -> transactions_pb2.EnlistResponse:
+        transaction = request.transaction
+        at, partitions = self.coordinator_of(transaction.id), list[TopicPartition]()
+        for position, named in enumerate(request.partitions):
+            topic = self._view.topic(named.topic, f"partitions[{position}].topic", named.topic_id)
+            self._view.partition(topic, named.partition, f"partitions[{position}].partition")
+            partitions.append(TopicPartition(topic.topic_id, named.partition))
+        if request.groups and GROUPS_TOPIC not in self._view.cluster.image.topics:
+            # The end is told until the coordinators of these groups know it: so there have to be some.
+            await self._view.cluster.ensure_groups_topic(context.within(CREATE_WITHIN_MS))
+        enlist = self._coordinator.expect_enlisted if transaction.enlisted else self._coordinator.enlist
+        producer = transaction.producer_id, transaction.producer_epoch
+        await enlist(at, transaction.id, producer, partitions, request.groups, context.within(LIMIT_MS))
+        return transactions_pb2.EnlistResponse(header=self._view.header(at))
+
+    async def abort(
+        self, request: transactions_pb2.AbortTransactionRequest, context: CallContext
+    ) -> transactions_pb2.AbortTransactionResponse:
+        at = self.coordinator_of(request.id)
+        was_open = await self._coordinator.abort(at, request.id, context.within(LIMIT_MS))
+        return transactions_pb2.AbortTransactionResponse(header=self._view.header(at), was_open=was_open)
+
+    async def describe(
+        self, request: transactions_pb2.DescribeTransactionRequest, context: CallContext
+    ) -> transactions_pb2.DescribeTransactionResponse:
+        at = self.coordinator_of(request.id)
+        known = (await self._coordinator.confirmed(at, context.within(LIMIT_MS))).transactions.get(request.id)
+        if known is None:
+            raise UnknownTransaction(f"there is no transactional id {request.id}", field="id")
+        names = {topic.topic_id: topic.name for topic in self._view.cluster.image.topics.values()}
+        response = transactions_pb2.DescribeTransactionResponse(
+            header=self._view.header(at),
+            transaction=_listing(request.id, known, self._coordinator.log_tick(at)),
+            groups=sorted(known.groups),
+        )
+        response.timeout.CopyFrom(milliseconds(known.timeout_ms))
+        if known.started_ms:
+            response.started_at.FromMilliseconds(known.started_ms)
+        for key in sorted(known.partitions):
+            if key.topic_id in names:
+                response.partitions.add(topic=names[key.topic_id], partition=key.partition, topic_id=key.topic_id)
+        return response
+
+    # -- the list --------------------------------------------------------------------------------------------------
+
+    def _list_target(self, request: transactions_pb2.ListTransactionsRequest) -> Responders:
+        topic = self._view.cluster.image.topics.get(TRANSACTIONS_TOPIC)
+        if topic is None:
+            return Target(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
+        if request.HasField("coordinator"):
+            if request.coordinator >= len(topic.partitions):
+                raise InvalidArgument(f"there are {len(topic.partitions)} coordinators", field="coordinator")
+            return Target(topic.partitions[request.coordinator].group, LIMIT_MS)
+        parts = [
+            SubRequest(
+                transactions_pb2.ListTransactionsRequest(coordinator=partition.partition, states=request.states),
+                target=Target(partition.group, LIMIT_MS),
+            )
+            for partition in topic.partitions
+        ]
+        return FanOut(parts, self._merge_listings, LIMIT_MS, until=is_error)
+
+    async def list(
+        self, request: transactions_pb2.ListTransactionsRequest, context: CallContext
+    ) -> transactions_pb2.ListTransactionsResponse:
+        topic = self._view.cluster.image.topics.get(TRANSACTIONS_TOPIC)
+        response = transactions_pb2.ListTransactionsResponse(header=self._view.controller_header())
+        if topic is None or not request.HasField("coordinator"):
+            return response
+        at = topic.partitions[request.coordinator].group
+        machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
+        log_tick = self._coordinator.log_tick(at)
+        for name, known in machine.transactions.items():
+            if not request.states or known.state.value in request.states:
+                response.transactions.append(_listing(name, known, log_tick))
+        return response
+
+    def _merge_listings(
+        self, answers: Answers[SubRequest, transactions_pb2.ListTransactionsResponse]
+    ) -> transactions_pb2.ListTransactionsResponse:
+        found = [listing for answer in complete(answers) for listing in answer.transactions]
+        found.sort(key=lambda listing: (-listing.open_for.ToMilliseconds(), listing.id))
+        return transactions_pb2.ListTransactionsResponse(header=self._view.controller_header(), transactions=found)
+
+
+def _open_ms(request: transactions_pb2.BeginTransactionRequest) -> int:
+    """How long a transaction may be open. Too much is refused: whoever counts on it would lose the transaction."""
+    if request.timeout.ToMilliseconds() > OPEN_MAX_MS:
+        raise InvalidArgument(f"a transaction is open for {OPEN_MAX_MS // 1000} s at most", field="timeout")
+    return duration_ms(request, "timeout", OPEN_DEFAULT_MS, low=OPEN_MIN_MS, high=OPEN_MAX_MS)
+
+
+def _listing(name: str, known: Transaction, log_tick: int) -> transactions_pb2.TransactionListing:
+    listing = transactions_pb2.TransactionListing(
+        id=name,
+        producer_id=known.producer_id,
+        producer_epoch=known.epoch,
+        state=transactions_pb2.TransactionState.ValueType(known.state.value),
+    )
+    if known.state is State.OPEN:
+        listing.open_for.CopyFrom(milliseconds(max(1, log_tick - known.started_tick)))
+    return listing
+
+
+class _Turns:
+    """A lock lets nobody pass who comes when it is free and others have yet to wake up."""
+
+    def __init__(self) -> None:
+        self.lock = asyncio.Lock()
+        self.waiting = 0
+
+
+class TransactionClient:
+    """What leaders of partitions and groups ask of the coordinators. One per node."""
+
+    def __init__(self, view: MetadataView, calls: CallDispatcher) -> None:
+        self._view = view
+        self._calls = calls
+        self._turns: dict[tuple[GroupId, int, int], _Turns] = {}
+        """By partition and producer, while the first batch of a transaction waits for its coordinator, or others wait
+        behind it."""
+
+    async def enlist(
+        self,
+        transaction: types_pb2.Transaction,
+        partitions: Sequence[TopicPartition],
+        groups: Sequence[str],
+        timeout_ms: int,
+    ) -> None:
+        """Return once the coordinator of `transaction` knows that it has these parts. Raises FencedProducer,
+        UnknownTransaction, UnknownTopic, and NotReady where the last end takes too long to get everywhere."""
+        request = transactions_pb2.EnlistRequest(transaction=transaction, groups=groups)
+        names = self._view.cluster.image.topic_names
+        for key in partitions:
+            if key.topic_id not in names:
+                raise UnknownTopic("the topic was deleted while the request was waiting", field="topic")
+            request.partitions.add(topic=names[key.topic_id], partition=key.partition, topic_id=key.topic_id)
+        await self._calls.serve(ENLIST, request.SerializeToString(), min(timeout_ms, ENLIST_MS), NODE)
+
+    async def append(
+        self,
+        group: GroupId,
+        key: TopicPartition,
+        append: AppendRequest,
+        transaction: types_pb2.Transaction,
+        timeout_ms: int,
+    ) -> Ack:
+        """Append a batch of `transaction`, as ``LocalPartitions.append``. What comes while the first one waits for the
+        coordinator waits behind it, and keeps its order."""
+        producer = group, transaction.producer_id, transaction.producer_epoch
+        if producer not in self._turns:
+            try:
+                return await self._view.host.append(group, append, timeout_ms)
+            except (NotEnlisted, NotReady):  # or the end of the transaction before has yet to come here
+                pass
+        async with self._turn(producer) as proposed:
+
+            async def in_turn(propose: Callable[[], None]) -> None:
+                propose()
+                proposed()
+
+            try:
+                return await self._view.host.append(group, append, timeout_ms, in_turn)
+            except (NotEnlisted, NotReady):
+                pass
+            until = asyncio.get_running_loop().time() + timeout_ms / 1000
+            while asyncio.get_running_loop().time() < until:
+                with self._view.host.enlisting(group, ProducerId(transaction.producer_id)) as enlistment:
+                    await self.enlist(transaction, [key], [], timeout_ms)
+                    try:
+                        return await self._view.host.append(
+                            group, replace(append, enlistment=enlistment), timeout_ms, in_turn
+                        )
+                    except NotEnlisted:
+                        pass  # an end has come between: if it was that of this transaction, the next call says so
+            raise NotReady("the transaction was ended meanwhile", field="transaction")
+
+    @asynccontextmanager
+    async def _turn(self, producer: tuple[GroupId, int, int]) -> AsyncIterator[Callable[[], None]]:
+        """Wait for those who came before. Those who come later wait until this ends, or what it yields is called."""
+        turns = self._turns.setdefault(producer, _Turns())
+        turns.waiting += 1
+        is_mine = False
+
+        def proposed() -> None:
+            nonlocal is_mine
+            if is_mine:
+                is_mine = False
+                turns.lock.release()
+                leave()
+
+        def leave() -> None:
+            turns.waiting -= 1
+            if not turns.waiting:
+                del self._turns[producer]
+
+        try:
+            await turns.lock.acquire()
+        except BaseException:
+            leave()
+            raise
+        is_mine = True
+        try:
+            yield proposed
+        finally:
+            proposed()

@@ -1,0 +1,129 @@
+"""Balances that are under way, as the controller's leader drives them.
+
+    measure nodes ──> plan ──> moves, a few at a time ──> measure and plan again ──nothing to move──> preferred leaders
+
+The log says only that a balance runs, and which moves it has begun. The rest of the plan is in memory: whoever leads
+the controller next makes a new one, from where the replicas are then. So does this leader where its plan cannot go on,
+because nodes went away or topics were deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from raftmq.common.ids import GroupId, Tick
+from raftmq.core.metadata.balance import BalancePlan, Measured, PlannedMove, movable, plan_balance
+from raftmq.core.metadata.events import AssignmentChanged, Event, MoveBegun
+from raftmq.core.metadata.image import MetadataImage, OperationRecord
+from raftmq.core.metadata.operations import MOVES_AT_ONCE
+from raftmq.node.controller.measuring import Measuring
+from raftmq.node.interfaces import Clock
+from raftmq.node.replica.local_partitions import LocalPartitions
+
+
+@dataclass(slots=True)
+class _Course:
+    plan: BalancePlan
+    size: Mapping[GroupId, int]
+    resumes: Tick
+    """When the next move may begin."""
+
+
+class Balancing:
+    """`bytes_per_s`: replicas are moved no faster than this on average, all nodes together."""
+
+    def __init__(self, host: LocalPartitions, measuring: Measuring, clock: Clock, bytes_per_s: int) -> None:
+        self._host = host
+        self._measuring = measuring
+        self._clock = clock
+        self._bytes_per_s = bytes_per_s
+        self._courses: dict[int, _Course] = {}
+
+    async def plan(self, image: MetadataImage) -> tuple[BalancePlan, Measured]:
+        """Plan how to balance the cluster from where it is now."""
+        measured = await self._measuring.survey(image)
+        in_sync = {group: self._host.in_sync(group) for group in image.groups}
+        # For thousands of partitions this takes longer than heartbeats may wait.
+        return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
+
+    def follow(self, operation: int, plan: BalancePlan, measured: Measured) -> None:
+        """From now on the operation has this plan."""
+        known = self._courses.get(operation)
+        resumes = self._clock.tick() if known is None else known.resumes
+        self._courses[operation] = _Course(plan, measured.size, resumes)
+
+    def forget(self, operation: int | None = None) -> None:
+        """The operation is over; None: this node no longer leads the controller."""
+        if operation is None:
+            self._courses.clear()
+        else:
+            self._courses.pop(operation, None)
+
+    def left(self, image: MetadataImage, operation: OperationRecord) -> int:
+        """Return how many replicas are still to be moved, as far as is known."""
+        course = self._courses.get(operation.id)
+        return operation.moves if course is None else min(operation.moves, len(_due(image, course.plan)))
+
+    def next_moves(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
+        """Begin as many moves as may be under way, and as the limit for snapshots allows."""
+        course = self._courses.get(operation.id)
+        room = MOVES_AT_ONCE - len(image.moves_of(operation.id))
+        if course is None or self._clock.tick() < course.resumes:
+            return []
+        begun: dict[GroupId, Event] = {}
+        size = 0
+        for move in _due(image, course.plan):
+            if len(begun) >= room or size > self._bytes_per_s:
+                break
+            found = image.partition(move.group)
+            assert found is not None, "the move is due"
+            if move.group not in begun and move.source in movable(found[1], self._host.in_sync(move.group)):
+                begun[move.group] = MoveBegun(operation.id, move.group, move.source, move.target)
+                size += course.size.get(move.group, 0)
+        return list(begun.values())
+
+    def began(self, operation: OperationRecord, events: Sequence[Event]) -> None:
+        """These moves have begun: the next ones wait until there was time to copy so much."""
+        course = self._courses.get(operation.id)
+        if course is not None:
+            size = sum(course.size.get(event.group, 0) for event in events if isinstance(event, MoveBegun))
+            course.resumes = Tick(max(self._clock.tick(), course.resumes) + 1000 * size // self._bytes_per_s)
+
+    async def look_again(self, image: MetadataImage, operation: OperationRecord) -> str:
+        """No move is under way, and none could begin. Return what the balance waits for; empty: the cluster is
+        balanced."""
+        course = self._courses.get(operation.id)
+        wait_ms = 0 if course is None else course.resumes - self._clock.tick()
+        if course is not None and wait_ms > 0 and _due(image, course.plan):
+            return f"limits.snapshot_bytes_per_s leaves the next replica {-(-wait_ms // 1000)} s"
+        plan, measured = await self.plan(image)
+        self.follow(operation.id, plan, measured)
+        return "the next moves are planned" if plan.moves else ""
+
+    def preferences(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
+        """Change preferred leaders as planned. Only where all replicas are in sync: they exist then. A replica that is
+        created after any change of the assignment is not given the group's first configuration."""
+        course = self._courses.get(operation.id)
+        changes: list[Event] = []
+        for group, replicas in () if course is None else course.plan.preferences.items():
+            found = image.partition(group)
+            if found is None or found[1].move is not None or set(found[1].replicas) != set(replicas):
+                continue
+            if {replica.node for replica in replicas} <= set(self._host.in_sync(group)):
+                changes.append(AssignmentChanged(group, replicas))
+        return changes
+
+
+def _due(image: MetadataImage, plan: BalancePlan) -> list[PlannedMove]:
+    """The moves that are under way, or can still be made."""
+    due: list[PlannedMove] = []
+    for move in plan.moves:
+        found, to = image.partition(move.group), image.nodes.get(move.target.node)
+        if found is None or to is None or to.id != move.target or to.fenced or to.leaving:
+            continue
+        replicas = found[1].replicas
+        if move.source in replicas and move.target.node not in {replica.node for replica in replicas}:
+            due.append(move)
+    return due

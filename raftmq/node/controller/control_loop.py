@@ -1,0 +1,401 @@
+"""The regular upkeep of the cluster by each node: it registers itself, and as the controller's leader fences nodes,
+balances leaders and truncates the metadata log.
+
+**Sessions.** A node holds a session while its frames arrive. Fencing takes a node out of placement and out of the
+targets of leadership transfers. It never stops a group that has its quorum, so fencing by mistake costs balance, never
+data.
+
+**The cluster version** rises at once in a new cluster. After an upgrade it rises only when there was time for a
+downgrade: once it has risen, no node can be put back to a release that understands less. So the version stays for a
+while after the last node was upgraded (``timeouts.downgrade_window_ms``), and then rises by itself, or earlier when an
+operator asks for it. None of this is in the log, because nodes of the previous release would have to read it. Instead,
+each node sends its window with its heartbeats and measures the time itself, whether it leads the controller or not. A
+node that restarts begins to measure anew.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import structlog
+
+from raftmq.common.ids import CONTROLLER_GROUP, BootCount, GroupId, NodeId, ReplicaId, Term, Tick
+from raftmq.common.timers import next_turn
+from raftmq.config import NodeConfig
+from raftmq.core.metadata import features
+from raftmq.core.metadata.events import Event, NodeRegistered
+from raftmq.core.metadata.features import CLUSTER_VERSION, Hold
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.placement import Transfer, plan_transfers, plan_voters
+from raftmq.core.raft.types import Membership
+from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFailed, RaftmqError
+from raftmq.node.interfaces import Clock, DiskLevel, Forward
+from raftmq.node.replica import membership
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.replica import Replica
+from raftmq.v1 import cluster_pb2
+
+if TYPE_CHECKING:
+    from raftmq.node.controller.controller import Controller
+
+_log = structlog.get_logger(__name__)
+
+TRANSFER_LEADER = "/raftmq.v1.Cluster/TransferLeader"
+INTERVAL_S = 0.3
+CALL_TIMEOUT_MS = 3_000
+BALANCE_EVERY = 7
+"""In rounds of ``INTERVAL_S``: leaders are moved back every two seconds, a few at a time."""
+TRANSFERS_AT_ONCE = 10
+REST_AFTER_TRANSFER_MS = 60_000
+"""After a request to move a group's leader, the group is left alone for this long, whatever the result."""
+
+REST_AFTER_YIELD_MS = 10_000
+
+
+class ControlLoop:
+    """Runs until cancelled. A step that fails is tried again in the next interval: nothing here is urgent."""
+
+    def __init__(
+        self,
+        controller: Controller,
+        host: LocalPartitions,
+        me: NodeRegistered,
+        forward: Forward,
+        clock: Clock,
+        session_timeout_ms: int,
+    ) -> None:
+        self._controller = controller
+        self._host = host
+        self._me = me
+        self._forward = forward
+        self._session_timeout_ms = session_timeout_ms
+        self._clock = clock
+        self._term: Term | None = None
+        self._sessions: Sessions | None = None
+        self._resting: dict[GroupId, int] = {}
+        self._balanced: tuple[object, int] = None, 0
+        """The topics, and ``leader_news``, when every partition was last found to have its preferred leader."""
+        self._yielded: dict[GroupId, int] = {}
+        self._complained: str | None = None
+        self._registered_in: MetadataImage | None = None
+        """The image that was found to have the present registration of this node."""
+        self.refusal = ""
+        """Why the controller refuses to register this node: the node stays outside until an operator changes that."""
+        self._mistake = ""
+        self.metadata_group = MetadataGroup(
+            host.replicas, clock, lambda replica: self._silence(replica) >= session_timeout_ms
+        )
+
+    async def run(self) -> None:
+        rounds = 0
+        while True:
+            await next_turn(INTERVAL_S)
+            rounds += 1
+            try:
+                self._leave_bad_disks()
+                self._controller.upgrade.follow(self._clock.tick())
+                await self._register()
+                if self._leads():
+                    self.metadata_group.follow(self._controller.image)
+                    self._controller.truncation.propose_if_due(self._clock.tick())
+                    await self._controller.upgrade.rise(CALL_TIMEOUT_MS)
+                    await self._watch_sessions()
+                    if rounds % BALANCE_EVERY == 0:
+                        await self._balance()
+                if self._registered_in is not None:
+                    await self._controller.producer_ids.stock(CALL_TIMEOUT_MS)
+                self._complained = None
+                self._mistake = ""
+            except RaftmqError as error:
+                self._complain(error)
+            except Exception as mistake:  # noqa: BLE001  it must not leave the node without upkeep for good
+                self._mistake = f"{type(mistake).__name__}: {mistake}"
+                _log.exception("cluster upkeep failed")
+
+    @property
+    def trouble(self) -> str:
+        """What keeps this node from its part in the cluster until an operator acts; "" if nothing does."""
+        if self.refusal:
+            return f"this node is refused: {self.refusal}"
+        return f"its upkeep fails, and the log says where: {self._mistake}" if self._mistake else ""
+
+    def _complain(self, error: RaftmqError) -> None:
+        """Log an error once per reason: in the next interval the error is probably the same."""
+        if error.reason != self._complained:
+            self._complained = error.reason
+            _log.info("cluster upkeep waits", reason=error.reason, detail=error.message)
+
+    async def _register(self) -> None:
+        image = self._controller.image
+        if image is self._registered_in:
+            return
+        known = image.nodes.get(self._me.id.node)
+        if known is not None and known.id == self._me.id and image.replay(self._me).nodes == image.nodes:
+            self._registered_in, self.refusal = image, ""
+            return
+        if self.is_removed:
+            raise NotReady("this node was removed from the cluster: stop it")
+        try:
+            await self._controller.register(self._me, CALL_TIMEOUT_MS)
+            self.refusal = ""
+        except (PreconditionFailed, InvalidArgument) as refusal:
+            self.refusal = refusal.message
+            raise
+        except NoLeader:
+            if image.nodes:
+                raise
+            raise NotReady(
+                "no leader of the controller is heard. If this node is new to the cluster, admit it: "
+                f"raftmq cluster add-node {self._me.id.node} --peer {self._me.peer_host}:{self._me.peer_port}"
+            ) from None
+
+    @property
+    def is_removed(self) -> bool:
+        """Whether an operator has removed this node from the cluster, as far as this node knows."""
+        return self._me.id in self._controller.image.removed
+
+    def _leave_bad_disks(self) -> None:
+        """Move leaderships off this node while its disk has too little room or does not keep up: another replica can
+        lead these partitions better."""
+        now = self._clock.tick()
+        self._yielded = {group: until for group, until in self._yielded.items() if until > now}
+        is_short = self._host.replicas.heartbeats.disk is not DiskLevel.AMPLE
+        replicas, resting = self._host.replicas, {CONTROLLER_GROUP, *self._yielded}
+        bad = replicas.led if is_short else [group.id for group in replicas.unwritten() if self._lags(group, now)]
+        candidates = sorted(group for group in bad if group not in resting)
+        for group in candidates[:TRANSFERS_AT_ONCE]:
+            self._yielded[group] = now + REST_AFTER_YIELD_MS
+            disk = "low" if is_short else "slow"
+            try:
+                target = self._host.transfer(group, None)
+            except RaftmqError as refusal:
+                _log.info("leadership stays on a bad disk", group=group, disk=disk, reason=refusal.message)
+            else:
+                _log.info("moving leadership off a bad disk", group=group, disk=disk, to=target)
+
+    def _lags(self, group: Replica, now: Tick) -> bool:
+        if not group.is_leader:
+            return False  # a newer leader was just heard, and this leadership is about to end
+        leadership = self._host.replicas.leadership(group.id)
+        return leadership is not None and leadership.in_sync.leader_lags(now)
+
+    def _leads(self) -> bool:
+        group = self._host.replicas.group(CONTROLLER_GROUP)
+        if group is None or not group.can_serve():
+            self._term = None
+            return False
+        if group.node.term != self._term:
+            self._term = group.node.term
+            self._sessions = Sessions(self._clock.tick(), self._session_timeout_ms, self._silence)
+        return True
+
+    def _silence(self, member: ReplicaId) -> int:
+        """Return how long a member has been silent, in milliseconds. A node that runs with another disk counts as
+        silent: it does not have the replicas that were placed on the old disk."""
+        replicas = self._host.replicas
+        strange = member.node != replicas.me.node and replicas.heartbeats.peer(member.node).store != member.store
+        return self._session_timeout_ms if strange else replicas.silence(member.node)
+
+    async def _watch_sessions(self) -> None:
+        assert self._sessions is not None
+        fence, unfence = self._sessions.observe(self._controller.image, self._clock.tick())
+        if fence or unfence:
+            _log.info("sessions changed", fenced=fence, unfenced=unfence)
+            await self._controller.fence(fence, unfence, CALL_TIMEOUT_MS)
+
+    async def _balance(self) -> None:
+        assert self._sessions is not None
+        now = self._clock.tick()
+        self._resting = {group: until for group, until in self._resting.items() if until > now}
+        image, news = self._controller.image, self._host.replicas.leader_news
+        if self._balanced[0] is image.topics and self._balanced[1] == news:
+            return
+        leaders = self._controller.leaders()
+        if all(leaders.get(partition.group) == partition.replicas[0].node for _, partition in image.partitions()):
+            self._balanced = image.topics, news
+            return
+        planned = plan_transfers(
+            image,
+            leaders,
+            {group: self._host.in_sync(group) for group in leaders},
+            {node: self._sessions.age(node, now) for node in image.nodes},
+            limit=TRANSFERS_AT_ONCE,
+            resting=self._resting,
+        )
+        for transfer in planned:
+            self._resting[transfer.group] = now + REST_AFTER_TRANSFER_MS
+            await self._transfer(transfer)
+
+    async def _transfer(self, transfer: Transfer) -> None:
+        found = self._controller.image.partition(transfer.group)
+        if found is None:
+            return
+        topic, partition = found
+        _log.info("moving leader back", topic=topic.name, partition=partition.partition, to=transfer.target)
+        if transfer.source == self._controller.node_id:
+            self._host.transfer(transfer.group, transfer.target)
+            return
+        request = cluster_pb2.TransferLeaderRequest(
+            topic=topic.name, partition=partition.partition, to_node_id=transfer.target
+        )
+        await self._forward(transfer.source, TRANSFER_LEADER, request.SerializeToString(), CALL_TIMEOUT_MS)
+
+
+def registration(config: NodeConfig, disk: ReplicaId, boot: BootCount) -> NodeRegistered:
+    """Return a node's registration, from its configuration and the version of this code."""
+    client, peer = config.client_address, config.peer_address
+    return NodeRegistered(
+        id=disk,
+        boot_count=boot,
+        host=client.host,
+        client_port=client.port,
+        peer_host=peer.host,
+        peer_port=peer.port,
+        http_port=config.entry.http_port,
+        rack=config.rack,
+        max_cluster_version=CLUSTER_VERSION,
+    )
+
+
+class MetadataGroup:
+    """Changes the members of the metadata group, on the group's leader. ``is_silent``: whether a member has not been
+    heard for the length of a session."""
+
+    def __init__(self, replicas: ReplicaManager, clock: Clock, is_silent: Callable[[ReplicaId], bool]) -> None:
+        self.waits = ""
+        """What the next change of the voters waits for; empty if no change is due."""
+        self._replicas = replicas
+        self._clock = clock
+        self._is_silent = is_silent
+        self._settled: tuple[object, Membership | None] = None, None
+        """Nodes and configuration that were found to agree: while they stay, there is nothing to look at."""
+
+    @property
+    def membership(self) -> Membership:
+        group = self._replicas.group(CONTROLLER_GROUP)
+        return Membership(frozenset()) if group is None else group.node.membership
+
+    def follow(self, image: MetadataImage) -> None:
+        """Take the next step towards what `image` asks for, if there is one and it can be taken now."""
+        if self._settled[0] is image.nodes and self._settled[1] is self.membership:
+            self.waits = ""
+            return
+        try:
+            found = membership.configuration(self._replicas, CONTROLLER_GROUP, self._clock.tick())
+            if not found.is_settled:
+                self.waits = "a change of the controller's group is being committed"
+                return
+            silent = frozenset(member for member in found.membership.learners if self._is_silent(member))
+            plan = plan_voters(image, found.membership, found.caught_up, found.match_index, silent)
+            self.waits = plan.waits
+            if plan.target is None and not plan.waits and found.membership.all == {n.id for n in image.nodes.values()}:
+                self._settled = image.nodes, self.membership
+            if plan.target is not None:
+                self.waits = self.waits or "a change of the controller's group is being committed"
+                _log.info("controller's members change", voters=sorted(map(str, plan.target.voters)))
+                membership.propose_membership(
+                    self._replicas, CONTROLLER_GROUP, found.index, plan.target, self._clock.tick()
+                )
+        except RaftmqError as refusal:
+            self.waits = refusal.message
+
+
+class Sessions:
+    """Sessions of one term of the controller.
+
+    ``silence(node)``: milliseconds since the node was heard, with the disk that it registered.
+    """
+
+    def __init__(self, now: Tick, timeout: int, silence: Callable[[ReplicaId], int]) -> None:
+        self._began = now
+        self._timeout = timeout
+        self._silence = silence
+        self._since: dict[NodeId, tuple[BootCount, Tick]] = {}
+        self._registered: dict[tuple[ReplicaId, BootCount], Tick] = {}
+        """Since when the registration of each process is known here."""
+
+    def observe(self, image: MetadataImage, now: Tick) -> tuple[list[NodeId], list[NodeId]]:
+        """(nodes to fence, nodes to unfence). A new leader waits one timeout before it fences any node, and so long for
+        the first sign of a process that has just registered."""
+        fence: list[NodeId] = []
+        unfence: list[NodeId] = []
+        first = now if self._registered else self._began
+        registrations = [(node.id, node.boot_count) for node in image.nodes.values()]
+        self._registered = {known: self._registered.get(known, first) for known in registrations}
+        for node_id, node in sorted(image.nodes.items()):
+            alive = self._silence(node.id) < self._timeout
+            if alive:
+                if self._since.get(node_id, (None,))[0] != node.boot_count:
+                    self._since[node_id] = (node.boot_count, now)
+                if node.fenced:
+                    unfence.append(node_id)
+            else:
+                self._since.pop(node_id, None)
+                if not node.fenced and now - self._registered[node.id, node.boot_count] >= self._timeout:
+                    fence.append(node_id)
+        return fence, unfence
+
+    def age(self, node_id: NodeId, now: Tick) -> int:
+        """Return how long this process of the node has been heard without a break, in milliseconds; 0 if it is not
+        heard."""
+        since = self._since.get(node_id)
+        return 0 if since is None else now - since[1]
+
+
+class Upgrade:
+    """Raises the cluster version when its time has come. See the module docstring."""
+
+    def __init__(self, controller: Controller, heartbeats: NodeHeartbeats, window_ms: int) -> None:
+        self._controller = controller
+        self._heartbeats = heartbeats
+        heartbeats.downgrade_window_ms = window_ms
+        self._now = Tick(0)
+        self._next = 0
+        """The version that all nodes understand, if it is newer than the cluster version; `_since`: since when they
+        do."""
+        self._since = Tick(0)
+
+    def follow(self, now: Tick) -> None:
+        """Measure the time. Must be called regularly, whether this node leads the controller or not."""
+        self._now = now
+        if self._controller.image.cluster_version >= features.CLUSTER_VERSION and not self._next:
+            return
+        rising = features.common(self._controller.image, self._controller.members())
+        if rising != self._next:
+            self._next, self._since = rising, now
+            if (hold := self.hold()) is not None:
+                _log.info("the cluster version is held back", version=hold.version, rises_in_ms=hold.rises_in_ms)
+
+    def hold(self) -> Hold | None:
+        """Return what holds the cluster version back although all nodes understand a newer version, as far as this node
+        knows."""
+        image, beats = self._controller.image, self._heartbeats
+        windows = {node: beats.peer(node).downgrade_window_ms for node in image.nodes}
+        windows[self._controller.node_id] = beats.downgrade_window_ms
+        return features.hold(image, self._controller.members(), windows, self._now - self._since)
+
+    async def rise(self, timeout_ms: int) -> None:
+        """Raise the version if its time has come. Works on the controller's leader only; raises as ``decide``."""
+        image = self._controller.image
+        is_newest = image.cluster_version >= features.CLUSTER_VERSION
+        version = 0 if is_newest else features.common(image, self._controller.members())
+        if version and self.hold() is None:
+            await self.finish(version, timeout_ms)
+
+    async def finish(self, version: int, timeout_ms: int, *, validate_only: bool = False) -> None:
+        """Have the cluster use `version` from now on, whatever holds it back; does nothing if the cluster uses it
+        already.
+
+        Raises as ``decide``: ClusterTooOld if a node does not understand `version`.
+        """
+
+        def raised(image: MetadataImage) -> list[Event]:
+            return features.raised_to(version, image, self._controller.members())
+
+        if validate_only:
+            self._controller.preview(raised)
+        elif await self._controller.decide(raised, timeout_ms):
+            _log.info("the cluster version has risen: nodes that understand less are refused", version=version)

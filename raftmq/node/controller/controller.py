@@ -1,0 +1,386 @@
+"""The metadata group on one node: every node reads its own image, the group's leader decides.
+
+A decision is a pure function from the image to events. The events go into group 0 in one entry, and only replaying them
+changes the image, on every node alike. ``decisions`` sees to it that each is made on an image with all those before it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Term
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.config import ClusterConfig
+from raftmq.core.metadata import events, features, nodes, topics
+from raftmq.core.metadata.events import Event, NodeRegistered
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.metadata.topics import INTERNAL_PARTITIONS, AlterTopic, CreateTopic, TopicPolicy, create_internal_topic
+from raftmq.core.metadata.users import SECRET_BYTES, set_secret
+from raftmq.core.records.state import TopicKind
+from raftmq.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    NotEnoughReplicas,
+    NotLeader,
+    NotReady,
+    Outcome,
+    RaftmqError,
+    Unimplemented,
+    UnknownTopic,
+)
+from raftmq.internal.v1 import storage_pb2
+from raftmq.node.controller.capacity import Capacity
+from raftmq.node.controller.control_loop import Upgrade
+from raftmq.node.controller.decisions import Decide, Decisions, too_late
+from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS, ProducerIds
+from raftmq.node.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
+from raftmq.node.controller.reconciler import ReplayProgress
+from raftmq.node.controller.truncation import MetadataTruncation
+from raftmq.node.interfaces import Forward
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.membership import no_leader
+from raftmq.node.replica.replica import Replica
+
+_log = structlog.get_logger(__name__)
+
+REGISTER_NODE = "raftmq.controller/RegisterNode"
+CREATE_INTERNAL_TOPIC = {
+    TopicKind.CONSUMER_GROUPS: "raftmq.controller/CreateGroupsTopic",
+    TopicKind.TRANSACTIONS: "raftmq.controller/CreateTransactionsTopic",
+}
+IMAGE_VERSION = "raftmq.controller/ImageVersion"
+ENSURE_SECRET = "raftmq.controller/EnsureSecret"  # noqa: S105  the name of a method
+ANSWERED_BY = 0.9
+"""The fraction of its caller's time after which ``create_topic`` answers at the latest."""
+ELECTION_ROUNDS = 3
+"""The number of election timeouts after which a partition without a leader counts as unavailable."""
+NAME_SHOWN = 100
+"""The most characters of a method's name that an error repeats."""
+
+
+class Controller:
+    """See the module docstring. ``forward`` reaches the same class on another node, by ``handle``."""
+
+    def __init__(self, config: ClusterConfig, cluster_id: str, host: LocalPartitions, forward: Forward) -> None:
+        self._config = config
+        self.cluster_id = cluster_id
+        self.cluster_name = config.cluster
+        self._host = host
+        self._forward = forward
+        self._policy = TopicPolicy(
+            partitions=config.defaults.partitions,
+            replication_factor=config.replication_factor,
+            min_in_sync_replicas=config.defaults.min_in_sync_replicas or 0,
+            max_batch_bytes=config.limits.max_batch_bytes,
+            topics_total_max=config.limits.max_topics,
+            partitions_total_max=config.limits.max_partitions,
+        )
+        self._replay = ReplayProgress(host.replicas)
+        self._capacity = Capacity(host.lateness_of, self._is_led, self.change, config.timeouts.election_timeout_ms)
+        self.queue_groups = QueueGroups(self)
+        self.producer_ids = ProducerIds(self)
+        self.upgrade = Upgrade(self, host.replicas.heartbeats, config.timeouts.downgrade_window_ms)
+        self.truncation = MetadataTruncation(host)
+        self.internal_partitions = INTERNAL_PARTITIONS
+        self._decisions = Decisions(host, self._replayed)
+        self._changed = asyncio.Event()
+
+    # -- reads -----------------------------------------------------------------------------------------------------
+
+    @property
+    def image(self) -> MetadataImage:
+        """The metadata as of the last entry applied on this node; the empty image before the first entry."""
+        group = self._host.replicas.group(CONTROLLER_GROUP)
+        return group.machine.image if group is not None and isinstance(group.machine, MetadataMachine) else _EMPTY
+
+    def is_current(self) -> bool:
+        """Return whether the image is up to date, as far as this node can know: then what the image does not show does
+        not exist, or is new. Otherwise the image is still being replayed, or this node was removed and gets no more
+        updates: what the image does not show may well exist."""
+        return self._replay.is_current() and self._host.replicas.me not in self.image.removed
+
+    def has_read(self) -> bool:
+        """Return whether the image has all that this node knew to be committed when this process began."""
+        return self._replay.has_read()
+
+    def was_current(self) -> bool:
+        """Return whether the image has been current once: it then has at least all that was committed when this process
+        began."""
+        return self._replay.was_current()
+
+    @property
+    def node_id(self) -> NodeId:
+        return self._host.replicas.me.node
+
+    def controller(self) -> tuple[NodeId, Term] | None:
+        """Return the leader of the metadata group, as far as this node knows."""
+        return self._host.leader_of(CONTROLLER_GROUP)
+
+    def node_silence_ms(self, node: NodeId) -> int:
+        return self._host.replicas.silence(node)
+
+    def wake_waiting(self) -> None:
+        """Wake all callers of ``news`` on this node: something that they may wait for has changed."""
+        self._decisions.wake()
+        self._changed.set()
+        self._changed = asyncio.Event()
+
+    async def change(self) -> None:
+        """Wait for the next call of ``wake_waiting``."""
+        await self._changed.wait()
+
+    # -- decisions -------------------------------------------------------------------------------------------------
+
+    async def decide(self, decide: Decide, timeout_ms: int) -> Sequence[Event]:
+        """Make a decision and replicate it. Returns its events, which this node has then applied.
+
+        Raises NotLeader, DeadlineExceeded (NOT_APPLIED if the decision was not proposed yet, else UNKNOWN),
+        ClusterTooOld and NotReady if some nodes do not understand the events, and the errors of `decide` itself.
+        """
+        return await self._decisions.make(decide, timeout_ms)
+
+    def _leading(self) -> Replica:
+        group = self._host.replicas.group(CONTROLLER_GROUP)
+        if group is None or not group.is_leader:
+            raise NotLeader("this node does not lead the controller")
+        return group
+
+    # -- topics ----------------------------------------------------------------------------------------------------
+
+    async def create_topic(self, spec: CreateTopic, timeout_ms: int, *, validate_only: bool = False) -> TopicRecord:
+        """Create a topic, and wait until each partition has a leader. Raises as ``decide``, and if `spec` is invalid.
+
+        ``validate_only``: decide, but create nothing; the returned record is what would be created.
+        """
+        self._leading()
+        self._expect_nodes(spec.replication_factor or self._policy.replication_factor)
+
+        def create(image: MetadataImage) -> Sequence[Event]:
+            return topics.create_topic(image, spec, self._policy, self._unreachable(image))
+
+        partitions = spec.partitions or self._policy.partitions
+        return await self._set_topic(spec.name, create, partitions, timeout_ms, validate_only)
+
+    async def alter_topic(self, request: AlterTopic, timeout_ms: int, *, validate_only: bool = False) -> TopicRecord:
+        """Change a topic's settings, or give it more partitions and wait until each has a leader. Returns the changed
+        topic. Raises as ``decide``, and if `request` is invalid."""
+        self._leading()
+
+        def alter(image: MetadataImage) -> Sequence[Event]:
+            return topics.alter_topic(image, request, self._policy, self._host.wall_ms(), self._unreachable(image))
+
+        known = self.image.topics.get(request.name)
+        more = 0 if request.partitions is None or known is None else request.partitions - len(known.partitions)
+        return await self._set_topic(request.name, alter, more, timeout_ms, validate_only)
+
+    async def _set_topic(
+        self, name: str, decide: Decide, more: int, timeout_ms: int, validate_only: bool
+    ) -> TopicRecord:
+        """`more`: how many partitions `decide` will add."""
+        loop = asyncio.get_running_loop()
+        # The error that names partitions without a leader must reach the caller before its time is over.
+        deadline = loop.time() + ANSWERED_BY * timeout_ms / 1000
+
+        def decide_within_capacity(image: MetadataImage) -> Sequence[Event]:
+            return self._capacity.expect(decide(image), image.loads)
+
+        if validate_only:
+            return self.preview(decide_within_capacity).topics[name]
+        await self._capacity.turn(more, deadline)
+        decided = await self.decide(decide_within_capacity, max(1, int((deadline - loop.time()) * 1000)))
+        topic = self.image.topics.get(name)
+        if topic is None:
+            change = "created" if any(isinstance(event, events.TopicCreated) for event in decided) else "altered"
+            raise UnknownTopic(f"topic {name} was {change}, and deleted at once", outcome=Outcome.APPLIED)
+        for event in decided:
+            if isinstance(event, events.TopicCreated | events.PartitionsAdded):
+                await self._led(name, event.partitions, deadline)
+        return topic
+
+    def _unreachable(self, image: MetadataImage) -> list[NodeId]:
+        """Return the nodes that seem to be down. The metadata fences a node only after its session has timed out."""
+        replicas, timeout_ms = self._host.replicas, self._config.timeouts.election_timeout_ms
+        return [
+            number
+            for number, node in image.nodes.items()
+            if replicas.silence(number) > timeout_ms or replicas.heartbeats.is_dead(node.id)
+        ]
+
+    async def wait_for_leaders(self) -> None:
+        """Wait until every partition has a leader, or for as long as an election should take."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ELECTION_ROUNDS * self._config.timeouts.election_timeout_ms / 1000):
+                await self._capacity.led(list(self.image.groups))
+
+    def _expect_nodes(self, wanted: int) -> None:
+        """Raise NotReady if too few nodes have registered, and configured nodes have yet to register for the first
+        time."""
+        image = self.image
+        known = image.nodes.keys() | {replica.node for replica in image.removed}
+        awaited = [node.id for node in self._config.nodes if node.id not in known]
+        if len(image.nodes) < wanted <= len(image.nodes) + len(awaited):
+            raise NotReady(f"node {', '.join(map(str, awaited))} has yet to register: try again")
+
+    def preview(self, decide: Decide) -> MetadataImage:
+        """Return the image as it would be after a decision, without making the decision. Raises as ``decide``."""
+        return self._replayed(self.image, decide(self.image))[1]
+
+    def _replayed(self, image: MetadataImage, decided: Sequence[Event]) -> tuple[list[Event], MetadataImage]:
+        """Return `decided`, preceded by the events that it requires, and the image after all of them."""
+        permitted = features.allowed(image, self.members(), decided)
+        for event in permitted:
+            image = image.replay(event)
+        return permitted, image
+
+    def members(self) -> list[ReplicaId]:
+        """Return the replicas of the metadata group: the node of each replays every decision."""
+        group = self._host.replicas.group(CONTROLLER_GROUP)
+        return [] if group is None else sorted(group.node.membership.all)
+
+    def version_standing(self) -> features.VersionStatus:
+        """Return the cluster version, and what keeps it from being raised, as far as this node knows."""
+        return features.standing(self.image, self.members())
+
+    def _is_led(self, group: GroupId) -> bool:
+        """Return whether the group's leader has reported which replicas are in sync, or the group no longer exists."""
+        return bool(self._host.in_sync(group)) or group not in self.image.groups
+
+    async def _led(self, topic: str, new: Iterable[events.PartitionAssigned], deadline: float) -> None:
+        """Wait until each of the partitions `new`, which were just created, has a leader."""
+        groups = {partition.partition: partition.group for partition in new}
+        self._capacity.created(list(groups.values()))
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._capacity.led(list(groups.values()))
+        except TimeoutError:
+            missing = [number for number, group in groups.items() if not self._is_led(group)]
+            which = ", ".join(map(str, missing[:10])) + (f" and {len(missing) - 10} more" if missing[10:] else "")
+            raise DeadlineExceeded(
+                f"topic {topic} has its partitions, but {which} have no leader yet", outcome=Outcome.APPLIED
+            ) from None
+
+    async def delete_topic(self, name: str, timeout_ms: int) -> None:
+        await self.decide(lambda image: topics.delete_topic(image, name), timeout_ms)
+
+    # -- what nodes ask of the leader --------------------------------------------------------------------------------
+
+    async def handle(self, method: str, request: bytes, timeout_ms: int) -> bytes:
+        """Answer a request of another node's controller. Raises RaftmqError."""
+        try:
+            if method == REGISTER_NODE:
+                registration = from_message(NodeRegistered, storage_pb2.NodeRegistered.FromString(request))
+                await self.decide(lambda image: nodes.register_node(image, registration), timeout_ms)
+                return b""
+            if method == ALLOCATE_PRODUCER_IDS:
+                return await self.producer_ids.answer(request, timeout_ms)
+            if method == ENSURE_QUEUE_GROUP:
+                return await self.queue_groups.answer(request, timeout_ms)
+            for kind, creates in CREATE_INTERNAL_TOPIC.items():
+                if method == creates:
+                    await self._create_internal_topic(kind, timeout_ms)
+                    return b""
+            if method == IMAGE_VERSION:
+                self._leading()
+                return self.image.version.to_bytes(8, "big")
+            if method == ENSURE_SECRET:
+                secret = secrets.token_bytes(SECRET_BYTES)
+                await self.decide(lambda image: set_secret(image, secret), timeout_ms)
+                return b""
+            raise Unimplemented(f"{method[:NAME_SHOWN]} is not known here")
+        except DecodeError:
+            raise InvalidArgument(f"the bytes are no request of {method}") from None
+
+    async def ask_leader(self, method: str, request: bytes, timeout_ms: int) -> bytes:
+        """Send a request to the controller's leader, on this node or another, and return the answer. Raises NoLeader if
+        no leader is known."""
+        leader = self.controller()
+        if leader is None:
+            group = self._host.replicas.group(CONTROLLER_GROUP)
+            voters = () if group is None else group.voters()
+            raise no_leader("the controller", (voter.node for voter in voters), self._host.replicas.silence)
+        if leader[0] == self.node_id:
+            return await self.handle(method, request, timeout_ms)
+        return await self._forward(leader[0], method, request, timeout_ms)
+
+    async def register(self, request: NodeRegistered, timeout_ms: int) -> None:
+        message = storage_pb2.NodeRegistered(**to_fields(request))
+        await self.ask_leader(REGISTER_NODE, message.SerializeToString(), timeout_ms)
+
+    async def _create_internal_topic(self, kind: TopicKind, timeout_ms: int) -> None:
+        self._leading()
+        replicas, partitions = self._config.replication_factor, self.internal_partitions
+        self._expect_nodes(replicas)
+        await self.decide(lambda image: create_internal_topic(image, kind, replicas, partitions), timeout_ms)
+
+    async def ensure_groups_topic(self, timeout_ms: int) -> None:
+        await self.patiently(CREATE_INTERNAL_TOPIC[TopicKind.CONSUMER_GROUPS], b"", timeout_ms)
+
+    async def ensure_transactions_topic(self, timeout_ms: int) -> None:
+        """Raises ClusterTooOld, too."""
+        await self.patiently(CREATE_INTERNAL_TOPIC[TopicKind.TRANSACTIONS], b"", timeout_ms)
+
+    async def catch_up(self, timeout_ms: int) -> bool:
+        """Return True when the image has all that was decided before this call; False when `timeout_ms` are over, or no
+        leader can be asked. Never raises."""
+        with suppress(RaftmqError, TimeoutError):
+            async with asyncio.timeout(timeout_ms / 1000):
+                newest = int.from_bytes(await self.ask_leader(IMAGE_VERSION, b"", timeout_ms), "big")
+                while self.image.version < newest:
+                    await self.change()
+                return True
+        return False
+
+    async def ensure_secret(self, timeout_ms: int) -> None:
+        """Have the cluster's secret made if there is none, and return when this node knows it. Raises NoLeader,
+        ClusterTooOld, DeadlineExceeded."""
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                if not self.image.users.secret:
+                    await self.patiently(ENSURE_SECRET, b"", timeout_ms)
+                while not self.image.users.secret:
+                    await self.change()
+        except TimeoutError:
+            raise too_late() from None
+
+    async def patiently(self, method: str, request: bytes, timeout_ms: int) -> bytes:
+        """Send a request to the controller's leader, again and again while there is no leader: an election takes a
+        second or two. If nodes are missing, raise the error at once: they take longer."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_ms / 1000
+        while True:
+            remaining_ms = int((deadline - loop.time()) * 1000)
+            try:
+                return await self.ask_leader(method, request, max(1, remaining_ms))
+            except RaftmqError as error:
+                if not error.retriable or isinstance(error, NotEnoughReplicas) or remaining_ms <= _PAUSE_MS:
+                    raise
+            await asyncio.sleep(_PAUSE_MS / 1000)
+
+    # -- liveness ----------------------------------------------------------------------------------------------------
+
+    async def fence(self, fence: list[NodeId], unfence: list[NodeId], timeout_ms: int) -> None:
+        """Record in the metadata which nodes' sessions have lapsed, and which have come back."""
+
+        def decided(image: MetadataImage) -> list[Event]:
+            return [
+                *(event for node in fence for event in nodes.set_fenced(image, node, True)),
+                *(event for node in unfence for event in nodes.set_fenced(image, node, False)),
+            ]
+
+        await self.decide(decided, timeout_ms)
+
+    def leaders(self) -> dict[GroupId, NodeId]:
+        """Return the leader of each partition, as far as this node knows."""
+        known = {group: self._host.leader_of(group) for group in self.image.groups}
+        return {group: leader[0] for group, leader in known.items() if leader is not None}
+
+
+_EMPTY = MetadataImage()
+_PAUSE_MS = 50

@@ -1,0 +1,147 @@
+"""Makes the decisions of the controller's leader, one after the other; those that come together share an entry.
+
+    arrive   a   b c d            e f
+    entries  [a]─────committed──>[b c d]──committed──>[e f]
+
+A decision is made only when this node has applied its whole log, on that image with the events of the decisions before
+it in the same entry. So none is ever made on an image that lacks an earlier decision, not even if that one timed out
+and is committed later; and an entry is applied whole or not at all, so none counts without those that it relied on.
+
+That holds for refusals, too, and for decisions that find nothing to do: behind events that are not committed yet they
+are answered when these are. If that fails, they are made anew.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from raftmq.common.ids import CONTROLLER_GROUP, LogIndex
+from raftmq.core.metadata import events
+from raftmq.core.metadata.events import Event
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.errors import DeadlineExceeded, NotLeader, Outcome, RaftmqError
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.replica import Replica
+
+Decide = Callable[[MetadataImage], Sequence[Event]]
+Replay = Callable[[MetadataImage, Sequence[Event]], tuple[Sequence[Event], MetadataImage]]
+"""Returns what is to be proposed for a decision's events, and the image after that. Raises if they cannot be."""
+
+AT_ONCE = 100
+"""Decisions in one entry: making them, and replaying them, keeps a node from everything else."""
+ENOUGH_BYTES = 256 * 1024
+"""An entry of this size takes no further decision."""
+
+
+@dataclass(slots=True, eq=False)
+class _Request:
+    decide: Decide
+    answer: asyncio.Future[Sequence[Event]]
+    outcome: Sequence[Event] | Exception = ()
+    is_proposed: bool = False
+    """Events of its own are in the log."""
+
+    def settle(self) -> None:
+        if self.answer.done():
+            return  # its caller has gone
+        if isinstance(self.outcome, Exception):
+            self.answer.set_exception(self.outcome)
+        else:
+            self.answer.set_result(self.outcome)
+
+
+class Decisions:
+    """``wake`` must be called whenever the controller's group has made progress, or has another leader."""
+
+    def __init__(self, host: LocalPartitions, replay: Replay) -> None:
+        self._host = host
+        self._replay = replay
+        self._waiting: deque[_Request] = deque()
+        self._is_due = False
+
+    async def make(self, decide: Decide, timeout_ms: int) -> Sequence[Event]:
+        """See ``Controller.decide``."""
+        request = _Request(decide, asyncio.get_running_loop().create_future())
+        self._waiting.append(request)
+        self._go_on()
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                return await request.answer
+        except TimeoutError:
+            if request.is_proposed:
+                late = "the command was appended, but not committed in time"
+                raise DeadlineExceeded(late, outcome=Outcome.UNKNOWN) from None
+            raise too_late() from None
+
+    def wake(self) -> None:
+        """May be called in the middle of a round of the replicas: nothing is proposed before that is over."""
+        if self._waiting and not self._is_due:
+            self._is_due = True
+            asyncio.get_running_loop().call_soon(self._go_on)
+
+    def _go_on(self) -> None:
+        """Make the decisions that wait, if they can be made now."""
+        self._is_due = False
+        while self._waiting:
+            group = self._host.replicas.group(CONTROLLER_GROUP)
+            if self._waiting[0].answer.done():
+                self._waiting.popleft()
+            elif group is None or not group.is_leader:
+                request = self._waiting.popleft()
+                request.outcome = NotLeader("this node does not lead the controller")
+                request.settle()
+            elif self._is_caught_up(group):
+                self._make_some(group)
+            else:
+                return
+
+    @staticmethod
+    def _is_caught_up(group: Replica) -> bool:
+        return group.can_serve() and group.machine.applied_index == group.node.last_index
+
+    def _make_some(self, group: Replica) -> None:
+        assert isinstance(group.machine, MetadataMachine)
+        image, body, made = group.machine.image, b"", list[_Request]()
+        while self._waiting and len(made) < AT_ONCE and len(body) < ENOUGH_BYTES:
+            request = self._waiting.popleft()
+            if request.answer.done():
+                continue
+            try:
+                request.outcome = request.decide(image)
+                if request.outcome:
+                    # An event that does not fit must fail its caller here, and not halt every node.
+                    fitting, after = self._replay(image, request.outcome)
+                    body += events.encode(fitting)  # messages of protobuf in a row are one, with the events of all
+                    image, request.is_proposed = after.at(LogIndex(group.node.last_index + 1)), True
+            except Exception as error:  # noqa: BLE001  it is its caller's
+                request.outcome = error
+            if body:
+                made.append(request)
+            else:
+                request.settle()
+        if made:
+            draft = Proposal(events.VERSION, 0, body)
+            try:
+                self._host.begin_command(CONTROLLER_GROUP, draft, partial(self._ended, made))
+            except RaftmqError as refusal:
+                self._ended(made, refusal)
+
+    def _ended(self, made: Sequence[_Request], answer: object) -> None:
+        """The entry of these decisions was applied, or `answer` says why that is not known."""
+        if isinstance(answer, RaftmqError):
+            self._waiting.extendleft(request for request in reversed(made) if not request.is_proposed)
+            made = [request for request in made if request.is_proposed]
+            for request in made:
+                request.outcome = answer.copy()
+        for request in made:
+            request.settle()
+
+
+def too_late() -> DeadlineExceeded:
+    return DeadlineExceeded("the controller has no quorum, or is catching up", outcome=Outcome.NOT_APPLIED)

@@ -1,0 +1,395 @@
+"""Notices that this disk was restored from an older copy of itself: a machine set back to a snapshot, or a directory
+from a backup.
+
+Such a disk is intact, but has forgotten what it acknowledged and voted since the copy was made. If it voted all the
+same, a majority could elect a leader that lacks acknowledged records. The tail marker does not notice, because it was
+restored with the rest. So the other nodes remember for the disk. The disk draws an *epoch*, a number and a random
+token, at each start and every ten minutes, and shows it to each of the other nodes, which are its *witnesses*:
+
+    this disk                                       a witness
+    draws an epoch, syncs it as pending
+    "confirmed X, now Y"  ----------------------->  holds X, Y or nothing: syncs Y in its place
+    syncs Y as confirmed, some time  <------------  done
+                                     <------------  holds Z: this disk does not know its own past
+
+This rests on three rules:
+
+- Raft messages of another node are not processed before that node has witnessed an epoch of this start. So a disk votes
+  for, and acknowledges to, only nodes that would recognise an older copy of it later, and an older copy takes nothing
+  from a node that recognises it.
+- An epoch is shown only once it is durable here, and one epoch at a time to each witness. So if a disk has kept
+  everything, each witness holds the disk's confirmed or pending epoch, wherever the process died.
+- Epoch numbers grow. A witness that holds a lower number than was confirmed is itself an older copy, as its own epochs
+  will show.
+
+Two kinds of copies are not noticed: a copy that is younger than the last epoch that was shown, and a copy that meets
+only nodes that were away ever since it was made. No remaining node then knows a later state.
+
+**What such a disk does then**, without asking an operator. It has forgotten up to which term it voted and acknowledged,
+in every group. Each forgotten vote and acknowledgement involved another node, as the candidate or the leader, and that
+node remembers the term. So the disk takes part in nothing until every other node of the cluster has reported its newest
+term. Then the disk raises its own terms above all of them, and is *suspect* (``storage/suspicion``): it votes in a
+group again once a leader that was elected without it has brought it up to date there.
+
+All other nodes have to answer, not only a majority: an election that no candidate won is known to its candidate alone.
+A node that was removed does not count. If a second disk was restored from an older copy too, each of the two waits for
+the other: a majority may have lost what it acknowledged, and an operator has to decide what to do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import BootCount, NodeId, ReplicaId, StoreId, Term
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.config import NodeConfig
+from raftmq.errors import InvalidArgument, PreconditionFailed, RaftmqError, Unimplemented
+from raftmq.internal.v1 import peer_pb2, storage_pb2
+from raftmq.node.controller.formation import PAUSE_S, Formation, Identify, ask_all
+from raftmq.node.interfaces import Forward, Frame, PeerInfo, PutNode, StorageError, Store
+from raftmq.node.replica.reading import complete_future
+
+_log = structlog.get_logger(__name__)
+
+WITNESS_EPOCH = "raftmq.controller/WitnessEpoch"
+EPOCHS_KEY = "epochs"
+LOST_HISTORY_KEY = "lost-history"
+RENEW_S = 600.0
+ANSWER_WITHIN_MS = 500
+RETRY_S = 0.1
+FRAMES_HELD_MAX = 1_000
+"""Frames held for each node until it has witnessed an epoch. Further frames are dropped: Raft copes with lost
+frames."""
+
+
+class HistoryLost(Exception):
+    """This disk is an older copy of itself. The disk has a row that says so: the node has to start anew."""
+
+
+Write = Callable[[PutNode, Callable[[], None]], None]
+"""Writes a row of the ``node`` family, and calls the function once the row is durable."""
+
+
+@frozen
+class Epoch:
+    number: int
+    token: int
+    boot_count: BootCount
+    """Of the process that drew the epoch."""
+
+
+@frozen
+class Shown:
+    """The epochs of this disk that a witness may hold: the confirmed epoch, the pending epoch, or none."""
+
+    confirmed: Epoch | None = None
+    pending: Epoch | None = None
+
+    def next(self, boot: BootCount, entropy: Callable[[int], bytes]) -> Shown:
+        """Return these epochs with an epoch to be shown: the pending epoch, or a new one if none is pending."""
+        if self.pending is not None:
+            return self
+        number = self.confirmed.number + 1 if self.confirmed is not None else 1
+        return Shown(self.confirmed, Epoch(number, int.from_bytes(entropy(8)), boot))
+
+
+@frozen
+class EpochsRow:
+    """The row on disk with the epochs that this disk has shown, and those that it has witnessed."""
+
+    shown: dict[StoreId, Shown]
+    witnessed: dict[StoreId, Epoch]
+
+    def encode(self) -> bytes:
+        return storage_pb2.EpochsRow(
+            shown=[
+                storage_pb2.ShownEpochs(witness_store=witness, **to_fields(shown))
+                for witness, shown in sorted(self.shown.items())
+            ],
+            witnessed=[
+                storage_pb2.WitnessedEpoch(store=store, epoch=to_fields(epoch))
+                for store, epoch in sorted(self.witnessed.items())
+            ],
+        ).SerializeToString(deterministic=True)
+
+    @classmethod
+    def decode(cls, row: bytes | None) -> EpochsRow:
+        """`row` is None if the disk has no such row yet. Raises StorageError."""
+        try:
+            message = storage_pb2.EpochsRow.FromString(row or b"")
+        except DecodeError as error:
+            raise StorageError(f"the row of this disk's epochs cannot be read: {error}") from error
+        return cls(
+            {StoreId(row.witness_store): from_message(Shown, row) for row in message.shown},
+            {StoreId(row.store): from_message(Epoch, row.epoch) for row in message.witnessed},
+        )
+
+
+class DiskEpochs:
+    """Shows this disk's epochs to the other nodes, and witnesses the epochs of their disks.
+
+    ``deliver`` takes the frames of a node that has witnessed an epoch.
+    """
+
+    def __init__(
+        self,
+        me: ReplicaId,
+        store: Store,
+        write: Write,
+        forward: Forward,
+        deliver: Callable[[PeerInfo, Frame], None],
+        entropy: Callable[[int], bytes],
+    ) -> None:
+        """Raises StorageError."""
+        self._me = me
+        self._boot = store.identity.boot_count
+        self._row = EpochsRow.decode(store.node_value(EPOCHS_KEY))
+        self._write = write
+        self._forward = forward
+        self._deliver = deliver
+        self._entropy = entropy
+        self._witnesses: dict[StoreId, PeerInfo] = {}
+        """Nodes that have witnessed an epoch of this start, or whose version is too old to witness any."""
+        self._held: dict[StoreId, list[Frame]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.is_lost = False
+        """This disk was restored from an older copy: this node drops the frames of all other nodes."""
+        self._failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def witnessed(self, disk: StoreId) -> Epoch | None:
+        """Return the newest epoch that `disk` has shown to this disk."""
+        return self._row.witnessed.get(disk)
+
+    async def run(self) -> None:
+        """Renew the epoch every ten minutes, until cancelled. Raises HistoryLost."""
+        while True:
+            await asyncio.wait({self._failed}, timeout=RENEW_S)
+            if self._failed.done():
+                self._failed.result()
+            for peer in list(self._witnesses.values()):
+                self._start(self._renew(peer))
+
+    def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
+        """Deliver a frame at once, or as soon as its sender has witnessed an epoch of this start."""
+        if self.is_lost:
+            return
+        if peer.store in self._witnesses:
+            self._deliver(peer, frame)
+            return
+        held = self._held.get(peer.store)
+        if held is None:
+            held = self._held[peer.store] = []
+            self._start(self._introduce(peer))
+        if len(held) < FRAMES_HELD_MAX:
+            held.append(frame)
+
+    # -- the disk that shows its epochs ------------------------------------------------------------------------------
+
+    async def _introduce(self, peer: PeerInfo) -> None:
+        while True:
+            if await self._is_witness(peer):
+                break
+            await asyncio.sleep(RETRY_S)
+        if self.is_lost:
+            return
+        self._witnesses[peer.store] = peer
+        for frame in self._held.pop(peer.store):
+            self._deliver(peer, frame)
+
+    async def _is_witness(self, peer: PeerInfo) -> bool:
+        """Have `peer` witness an epoch of this start. Return False if it has not answered."""
+        try:
+            await self._show(peer)
+            if self._boot_shown_to(peer) != self._boot:
+                await self._show(peer)  # the epoch pending from an earlier start is confirmed now
+        except Unimplemented:
+            _log.info("a node of an older version remembers nothing of this disk", peer=peer.node)
+        except RaftmqError as error:
+            _log.debug("epoch is not witnessed yet", peer=peer.node, reason=error.reason)
+            return False
+        return True
+
+    async def _renew(self, peer: PeerInfo) -> None:
+        try:
+            await self._show(peer)
+        except RaftmqError as error:
+            _log.debug("epoch is not renewed", peer=peer.node, reason=error.reason)
+
+    async def _show(self, peer: PeerInfo) -> None:
+        """Have `peer` witness the pending epoch, or a new one. Raises RaftmqError if `peer` does not answer."""
+        shown = self._row.shown.get(peer.store, Shown()).next(self._boot, self._entropy)
+        assert shown.pending is not None
+        self._row.shown[peer.store] = shown
+        await self._save()
+        request = peer_pb2.WitnessEpochRequest(
+            disk=to_fields(self._me),
+            witness_store=peer.store,
+            confirmed=to_fields(shown.confirmed),
+            shown=to_fields(shown.pending),
+        )
+        data = await self._forward(peer.node, WITNESS_EPOCH, request.SerializeToString(), ANSWER_WITHIN_MS)
+        answer = peer_pb2.WitnessEpochResponse.FromString(data)
+        if answer.HasField("unknown"):
+            await self._lose(f"node {peer.node} has seen a later state of it")
+        else:
+            self._row.shown[peer.store] = Shown(confirmed=shown.pending)
+
+    def _boot_shown_to(self, peer: PeerInfo) -> BootCount | None:
+        confirmed = self._row.shown[peer.store].confirmed
+        return None if confirmed is None else confirmed.boot_count
+
+    async def _lose(self, reason: str) -> None:
+        """Drop the frames of all other nodes from now on, and write the reason to disk for the next start."""
+        if self.is_lost:
+            return
+        self.is_lost = True
+        _log.error("this disk was put back from an older copy: the node starts anew", reason=reason)
+        row = storage_pb2.LostHistoryRow(reason=reason)
+        await self._put(PutNode(LOST_HISTORY_KEY, row.SerializeToString()))
+        if not self._failed.done():
+            self._failed.set_exception(HistoryLost(reason))
+
+    # -- the witness -------------------------------------------------------------------------------------------------
+
+    async def handle(self, request: bytes) -> bytes:
+        """Answer ``WITNESS_EPOCH``. Raises RaftmqError."""
+        try:
+            message = peer_pb2.WitnessEpochRequest.FromString(request)
+        except DecodeError:
+            raise InvalidArgument("the bytes are no request to witness an epoch") from None
+        if message.witness_store != self._me.store:
+            raise PreconditionFailed("another disk was meant to witness this", field="witness_store")
+        disk, shown = StoreId(message.disk.store), from_message(Epoch, message.shown)
+        confirmed = from_message(Epoch, message.confirmed) if message.HasField("confirmed") else None
+        held = self._row.witnessed.get(disk)
+        if held is not None and not _knows(held, confirmed, shown):
+            _log.error("a disk was put back from an older copy", peer=message.disk.node)
+            return peer_pb2.WitnessEpochResponse(unknown=to_fields(held)).SerializeToString()
+        self._row.witnessed[disk] = shown
+        await self._save()
+        return peer_pb2.WitnessEpochResponse().SerializeToString()
+
+    # -- both --------------------------------------------------------------------------------------------------------
+
+    async def _save(self) -> None:
+        await self._put(PutNode(EPOCHS_KEY, self._row.encode()))
+
+    async def _put(self, row: PutNode) -> None:
+        """Return once `row` is durable."""
+        durable: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._write(row, lambda: complete_future(durable, None))
+        await durable
+
+    def _start(self, work: Awaitable[None]) -> None:
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Future[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None and not self._failed.done():
+            self._failed.set_exception(error)
+
+
+def _knows(held: Epoch, confirmed: Epoch | None, shown: Epoch) -> bool:
+    """Return whether a disk that names `confirmed` and `shown` can be the disk that has shown `held`."""
+    return held in (confirmed, shown) or (confirmed is not None and held.number < confirmed.number)
+
+
+BOOTS_SPARE = 1_000
+"""Added to the highest known boot count, for starts of this disk that were too short to show an epoch: other nodes may
+know the boot counts of these starts all the same."""
+
+TERMS_SPARE = 1_000
+"""Added to the newest reported term, for terms in which this disk asked for votes and no node heard it. There are few
+such terms: a majority must have granted a pre-vote before each."""
+
+
+def lost_history(store: Store) -> str | None:
+    """Return why this disk may take no part as it is, or None if it may take part. Raises StorageError."""
+    try:
+        row = storage_pb2.LostHistoryRow.FromString(store.node_value(LOST_HISTORY_KEY) or b"")
+    except DecodeError as error:
+        raise StorageError(f"the row of a lost history cannot be read: {error}") from error
+    return row.reason or None
+
+
+async def regain(
+    config: NodeConfig, formation: Formation, me: ReplicaId, store: Store, identify: Identify,
+    waiting: Callable[[str], None],
+) -> None:  # fmt: skip
+    """Return once `store` is durably suspect, with its term and boot count above all that it forgot. Then the store has
+    to be opened anew.
+
+    ``waiting`` is called with the reason for which this waits, whenever the reason changes.
+    """
+    request = formation.question(config.cluster.cluster, me, config.peer_address.host, config.peer_address.port)
+    request.lost_history = True
+    addresses = {node: (at.host, at.port) for node in config.peers for at in [config.dial(node)]}
+    last_reason = ""
+    while True:
+        answers = await ask_all(addresses, identify, request)
+        ours = {
+            node: reply
+            for node, reply in answers.items()
+            if reply is not None and reply.cluster_id == formation.cluster_id
+        }
+        for answer in ours.values():
+            for address in answer.nodes:
+                addresses.setdefault(NodeId(address.node), (address.peer_host, address.peer_port))
+        missing = _missing(ours, me, frozenset(config.peers))
+        is_given_up = any(me.node in answer.vacant_nodes for answer in ours.values())
+        if not missing and not is_given_up:
+            _suspect_all(store, ours)
+            return
+        reason = _given_up(me.node) if is_given_up else _waits_for(missing)
+        if reason != last_reason:
+            last_reason = reason
+            waiting(reason)
+        await asyncio.sleep(PAUSE_S)
+
+
+def _waits_for(missing: list[NodeId]) -> str:
+    return (
+        "this disk was put back from an older copy, and takes no part until all others have said what it may have "
+        f"forgotten: waiting for node {', '.join(map(str, missing))}. If one of them is gone for good, run 'raftmq "
+        "cluster remove-node' for it, or 'raftmq cluster recover' where no majority is left"
+    )
+
+
+def _given_up(me: NodeId) -> str:
+    return (
+        "this disk was put back from an older copy, and was given up by the others since: start the node with an "
+        f"empty data directory, then run 'raftmq cluster repair-node {me}'"
+    )
+
+
+def _missing(ours: Mapping[NodeId, peer_pb2.IdentifyResponse], me: ReplicaId, peers: frozenset[NodeId]) -> list[NodeId]:
+    """Return the nodes of the cluster that have yet to report their newest term, ascending."""
+    vacant = {node for answer in ours.values() for node in answer.vacant_nodes}  # their disks were given up
+    known = {NodeId(address.node) for answer in ours.values() for address in answer.nodes} - vacant
+    reported = {node for node, answer in ours.items() if answer.newest_term}
+    return sorted((known or peers) - {me.node} - reported)
+
+
+def _suspect_all(store: Store, ours: Mapping[NodeId, peer_pb2.IdentifyResponse]) -> None:
+    before = EpochsRow.decode(store.node_value(EPOCHS_KEY))
+    shown = dict(before.shown)
+    boots = [store.identity.boot_count]
+    for answer in ours.values():
+        held = from_message(Epoch, answer.witnessed) if answer.HasField("witnessed") else None
+        shown[StoreId(answer.me.store)] = Shown(confirmed=held)
+        boots.append(BootCount(0) if held is None else held.boot_count)
+    store.suspect_all(
+        Term(max(answer.newest_term for answer in ours.values()) + TERMS_SPARE),
+        BootCount(max(boots) + BOOTS_SPARE),
+        [
+            PutNode(EPOCHS_KEY, EpochsRow(shown, before.witnessed).encode()),
+            PutNode(LOST_HISTORY_KEY, storage_pb2.LostHistoryRow().SerializeToString()),
+        ],
+    )

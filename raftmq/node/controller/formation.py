@@ -1,0 +1,295 @@
+"""Forms a cluster from its initial voters, exactly once.
+
+``cluster.yml`` seeds a cluster; it never adds a node to an existing cluster. A node whose directory is empty asks every
+initial voter of the seed who it is (``Peer.Identify``). The node forms the cluster only when *all* of them answer
+"empty, same digest of the seed", and answer the same when they are all asked a second time. The cluster's id is a
+digest over the name, the seed and the voters' (node, store) pairs. So two nodes can only ever speak to each other if
+they formed the very same cluster. A node writes its formation to disk, durably, before it acts on it, and writes it
+once.
+
+Why that is safe although a voter's disk may be replaced meanwhile. Between the two rounds of questions lies an instant
+at which every pair of the formation existed (each had answered before) and none belonged to a cluster (each says so
+afterwards). Take two formations, A and B, where the instant of B is later. A pair that had formed A by the instant of B
+is not in B: its disk was replaced. If such pairs were a majority of A, a majority of disks was lost. If not, A could
+not have committed anything by then. From then on each live pair forms only one of the two, so at most one of them
+gathers a majority. With a single round, an "empty" answer heard long ago would count beside the answer of a replaced
+disk: two clusters could have a majority one after the other, and what the first had acknowledged would be left behind.
+
+A node that is still empty may also *adopt* a formation that a peer reports, if its own (node, store) pair is among the
+voters of the formation: the peer has seen the node empty, with this very disk. If the formation names the node's id
+with another store id, the cluster knows the node with another disk. The node then waits, and logs why, until the
+metadata admits the new disk (an operator has the node repaired); then it joins as a learner. If the formation does not
+name the node's id at all, the node never was an initial voter: it joins as a learner, and the controller decides
+whether it may ever vote.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
+from typing import Any, TypeVar
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import NodeId, ReplicaId, StoreId
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.config import NodeConfig
+from raftmq.errors import RaftmqError
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.interfaces import PutNode, StorageError, StorageRefused, StorageStalled, Store
+
+FORMATION_KEY = "formation"
+"""Name of the formation's row in the ``node`` family."""
+
+
+@frozen
+class Formation:
+    """The cluster that this node belongs to."""
+
+    cluster_id: str
+    seed_digest: bytes
+    voters: tuple[ReplicaId, ...]
+    """The initial voters, with the disks that they had then; sorted."""
+    restored_ms: int = 0
+    """When the cluster was restored from a backup, in milliseconds since the Unix epoch; 0: it was not."""
+
+    def encode(self) -> bytes:
+        return self.answer(ReplicaId(NodeId(0), StoreId(0))).SerializeToString(deterministic=True)
+
+    @classmethod
+    def decode(cls, row: bytes) -> Formation:
+        return cls.from_answer(peer_pb2.IdentifyResponse.FromString(row))
+
+    def is_named(self, cluster_name: str) -> bool:
+        """Return whether the cluster was formed with this name, by its id. A cluster keeps its name."""
+        return cluster_id_of(cluster_name, self.seed_digest, self.voters) == self.cluster_id
+
+    def question(self, cluster_name: str, me: ReplicaId, host: str, port: int) -> peer_pb2.IdentifyRequest:
+        """Return the request with which a node of this cluster asks other nodes who they are. They reach it at `host`
+        and `port`."""
+        request = question(cluster_name, me, self.seed_digest)
+        request.at.CopyFrom(peer_pb2.NodeAddress(node=me.node, peer_host=host, peer_port=port))
+        return request
+
+    def answer(self, me: ReplicaId, **more: Any) -> peer_pb2.IdentifyResponse:
+        """Return this node's answer to ``Identify``, with `more` fields of it."""
+        return peer_pb2.IdentifyResponse(
+            me=to_fields(me),
+            cluster_id=self.cluster_id,
+            seed_digest=self.seed_digest,
+            initial_voters=to_fields(self.voters),
+            restored_ms=self.restored_ms,
+            **more,
+        )
+
+    @classmethod
+    def from_answer(cls, answer: peer_pb2.IdentifyResponse) -> Formation:
+        voters = tuple(sorted(from_message(ReplicaId, voter) for voter in answer.initial_voters))
+        return cls(answer.cluster_id, answer.seed_digest, voters, answer.restored_ms)
+
+
+def question(cluster_name: str, me: ReplicaId, seed_digest: bytes = b"") -> peer_pb2.IdentifyRequest:
+    """Return the request with which `me` asks other nodes who they are."""
+    asking: Any = {"from": to_fields(me)}  # a keyword in Python
+    return peer_pb2.IdentifyRequest(cluster_name=cluster_name, seed_digest=seed_digest, **asking)
+
+
+def empty_answer(me: ReplicaId, seed_digest: bytes) -> peer_pb2.IdentifyResponse:
+    """Return the answer to ``Identify`` of a node that belongs to no cluster yet."""
+    return peer_pb2.IdentifyResponse(me=to_fields(me), seed_digest=seed_digest)
+
+
+def cluster_id_of(name: str, seed_digest: bytes, voters: tuple[ReplicaId, ...]) -> str:
+    """Return a cluster's id: 32 hexadecimal digits, equal only for equal name, seed and voters."""
+    digest = hashlib.blake2b(digest_size=16)
+    for part in (name.encode(), seed_digest, *(f"{voter.node}/{voter.store}".encode() for voter in sorted(voters))):
+        digest.update(len(part).to_bytes(4, "big") + part)
+    return digest.hexdigest()
+
+
+def decide(
+    name: str,
+    seed_digest: bytes,
+    me: ReplicaId,
+    voters: tuple[NodeId, ...],
+    answers: Mapping[NodeId, peer_pb2.IdentifyResponse | None],
+) -> Formation | str:
+    """Decide from the answers of the other nodes which cluster an empty node belongs to, or return the reason why it
+    belongs to none yet.
+
+    ``voters``: the initial voters of the seed. ``answers``: by node, without this node; None or absent: no answer.
+    Pure. A formation that no node reports must result from two rounds of questions, one after the other. The caller
+    sees to that, and writes a formation to disk before it acts on it.
+    """
+    known = [(node, answer) for node, answer in sorted(answers.items()) if answer is not None and answer.cluster_id]
+    if known:
+        return _adopt(name, me, [(node, answer, Formation.from_answer(answer)) for node, answer in known])
+    if me.node not in voters:
+        return "this node is not among the initial voters: waiting for them to form the cluster"
+    pairs = [me]
+    for node in voters:
+        if node == me.node:
+            continue
+        answer = answers.get(node)
+        if answer is None:
+            return f"node {node} does not answer yet: all of nodes {', '.join(map(str, voters))} must, the first time"
+        if answer.me.node != node:
+            return _misdirected(node, answer)
+        if answer.seed_digest != seed_digest:
+            return f"node {node} was started with another cluster.yml (cluster name, nodes or peer addresses)"
+        pairs.append(from_message(ReplicaId, answer.me))
+    members = tuple(sorted(pairs))
+    return Formation(cluster_id_of(name, seed_digest, members), seed_digest, members)
+
+
+def is_reported(formation: Formation, answers: Mapping[NodeId, peer_pb2.IdentifyResponse | None]) -> bool:
+    """Return whether a peer belongs to `formation` already: the cluster then exists, and needs no second round of
+    questions."""
+    return any(answer is not None and answer.cluster_id == formation.cluster_id for answer in answers.values())
+
+
+def _adopt(
+    name: str, me: ReplicaId, known: list[tuple[NodeId, peer_pb2.IdentifyResponse, Formation]]
+) -> Formation | str:
+    for node, answer, formation in known:
+        if answer.me.node != node:
+            return _misdirected(node, answer)
+        if not formation.is_named(name):
+            return f"node {node} belongs to a cluster of another name than {name!r}: check the addresses"
+    for _, _, formation in known:
+        if me in formation.voters:
+            return formation
+    for _, answer, formation in known:
+        if answer.admits_you:
+            return formation
+    nodes = {address.node for _, answer, _ in known for address in answer.nodes}
+    for node, _, formation in known:
+        if any(voter.node == me.node for voter in formation.voters):
+            if nodes and me.node not in nodes:
+                return (
+                    f"node {node} belongs to cluster {formation.cluster_id}, in which there is no node {me.node} any "
+                    f"more: run 'raftmq cluster add-node {me.node} --peer HOST:PEER_PORT' to add this one"
+                )
+            known_as = (
+                f"node {node} belongs to cluster {formation.cluster_id}, which knows node {me.node} with another disk"
+            )
+            return f"{known_as}: {_way_in(me.node, [answer for _, answer, _ in known])}"
+    ids = sorted({formation.cluster_id for _, _, formation in known})
+    if len(ids) > 1:
+        return f"the nodes belong to different clusters ({', '.join(ids)}): all but one must be started anew"
+    # This node never was an initial voter, so nothing depends on earlier answers of its disk: it joins as a learner,
+    # and the controller admits it.
+    return known[0][2]
+
+
+def _way_in(me: NodeId, answers: Sequence[peer_pb2.IdentifyResponse]) -> str:
+    """Return what an operator can do for a node with an empty disk, if the cluster knows the node with another disk."""
+    repair = f"'raftmq cluster repair-node {me}'"
+    if any(me in answer.vacant_nodes for answer in answers):
+        return f"that one was given up, and this one can take its place. Run {repair}"
+    why = "this directory is empty or was replaced, and must not vote under the old name. Restore the old directory, or"
+    if any(answer.has_controller for answer in answers):
+        return f"{why} run {repair}"
+    return (
+        f"{why}, once the cluster has a leader, run {repair}. It has none now: start the nodes that are away, with the "
+        "disks that they had. If most disks are lost for good, 'raftmq cluster recover' shows how to go on without them"
+    )
+
+
+def _misdirected(node: NodeId, answer: peer_pb2.IdentifyResponse) -> str:
+    return f"the peer address of node {node} is answered by node {answer.me.node}: check the ports"
+
+
+_log = structlog.get_logger(__name__)
+
+Name = TypeVar("Name", bound=Hashable)
+
+PAUSE_S = 0.2
+ANSWER_WITHIN_S = 1.0
+
+Identify = Callable[[str, int, peer_pb2.IdentifyRequest, float], Awaitable[peer_pb2.IdentifyResponse]]
+"""(host, port, request, timeout in seconds) -> answer. Raises RaftmqError if there is no answer."""
+
+
+def known_formation(store: Store, name: str) -> Formation | None:
+    """Return the cluster that this disk belongs to, or None if the disk is empty. Raises StorageRefused if the cluster
+    has another name than `name`, and StorageError if the row cannot be read."""
+    row = store.node_value(FORMATION_KEY)
+    if row is None:
+        return None
+    try:
+        formation = Formation.decode(row)
+    except DecodeError as error:
+        raise StorageError(f"the row that names the cluster cannot be read: {error}") from error
+    if not formation.is_named(name):
+        raise StorageRefused(f"this directory belongs to a cluster of another name than {name!r}")
+    return formation
+
+
+async def join(
+    config: NodeConfig, me: ReplicaId, store: Store, identify: Identify, waiting: Callable[[str], None]
+) -> Formation:
+    """Return once this node belongs to a cluster, and has durably written the formation to disk.
+
+    ``waiting`` is called with the reason why the node belongs to none yet, whenever the reason changes.
+    """
+    last_reason = ""
+    before: Formation | None = None
+    while True:
+        answers = await _ask_all(config, me, identify)
+        decided = decide(config.cluster.cluster, config.cluster.seed_digest, me, config.cluster.initial_voters, answers)
+        if isinstance(decided, Formation):
+            is_sure = decided == before or is_reported(decided, answers)
+            before = decided
+            if not is_sure:
+                continue
+            if _written(store, decided):
+                _log.info("in a cluster", cluster=decided.cluster_id, voters=[str(voter) for voter in decided.voters])
+                return decided
+        else:
+            before = None
+            if decided != last_reason:
+                last_reason = decided
+                waiting(last_reason)
+        await asyncio.sleep(PAUSE_S)
+
+
+def _written(store: Store, formation: Formation) -> bool:
+    """Write the formation to disk. This blocks the event loop, but only once in a disk's life, and before the loop has
+    other work. Return False if the disk is stalled: nothing was written."""
+    try:
+        store.write([PutNode(FORMATION_KEY, formation.encode())])
+    except StorageStalled:
+        return False
+    store.sync()
+    return True
+
+
+async def _ask_all(
+    config: NodeConfig, me: ReplicaId, identify: Identify
+) -> dict[NodeId, peer_pb2.IdentifyResponse | None]:
+    request = question(config.cluster.cluster, me, config.cluster.seed_digest)
+    dialled = {node: config.dial(node) for node in config.peers}
+    return await ask_all({node: (at.host, at.port) for node, at in dialled.items()}, identify, request)
+
+
+async def ask_all(
+    addresses: Mapping[Name, tuple[str, int]],
+    identify: Identify,
+    request: peer_pb2.IdentifyRequest,
+    within_s: float = ANSWER_WITHIN_S,
+) -> dict[Name, peer_pb2.IdentifyResponse | None]:
+    """Ask at all these addresses at once which node is there. None: the node is down or cut off, and should be asked
+    again shortly."""
+
+    async def ask(host: str, port: int) -> peer_pb2.IdentifyResponse | None:
+        try:
+            return await identify(host, port, request, within_s)
+        except RaftmqError:
+            return None
+
+    answers = await asyncio.gather(*(ask(host, port) for host, port in addresses.values()))
+    return dict(zip(addresses, answers, strict=True))

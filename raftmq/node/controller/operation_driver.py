@@ -1,0 +1,521 @@
+"""Drives operations (``metadata.operations``) to their end, as the controller's leader: moves replicas, step by step.
+
+    learner added ──> caught up ──> both sets decide (joint) ──> the new one alone ──> done
+
+Before each step, the driver asks the group's leader how far the previous step has come: another node may have driven
+it.
+
+Replicas of partitions that were recovered without a majority get their votes back by the same steps. Disks that were
+given up are replaced by ``repair-node``, which moves their vacant seats as it moves any replica.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import fields
+
+import structlog
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, StoreId
+from raftmq.core.metadata import operations
+from raftmq.core.metadata.balance import BalancePlan
+from raftmq.core.metadata.events import Event, OperationKind
+from raftmq.core.metadata.image import MetadataImage, OperationRecord, OperationState, PartitionRecord, is_vacant, taken
+from raftmq.core.metadata.maps import differences
+from raftmq.core.metadata.outlook import Outlook, moves_of, outlook
+from raftmq.core.raft.types import Membership
+from raftmq.errors import NotLeader, PreconditionFailed, RaftmqError, UnknownOperation
+from raftmq.node.controller.balancing import Balancing
+from raftmq.node.controller.control_loop import MetadataGroup
+from raftmq.node.controller.controller import Controller
+from raftmq.node.controller.formation import Identify, question
+from raftmq.node.controller.measuring import Measuring
+from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
+from raftmq.node.interfaces import Clock
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.membership import Configuration
+
+_log = structlog.get_logger(__name__)
+
+INTERVAL_S = 0.25
+BUSY_INTERVAL_S = 0.05
+"""The pause after a round that took a step."""
+CALL_TIMEOUT_MS = 3_000
+IDENTIFY_WITHIN_S = 2.0
+
+
+class Operations:
+    """Each node has one instance, which acts while its node leads the controller. ``run`` returns when cancelled."""
+
+    def __init__(
+        self,
+        controller: Controller,
+        host: LocalPartitions,
+        groups: RaftGroupAdmin,
+        metadata_group: MetadataGroup,
+        identify: Identify,
+        clock: Clock,
+        measuring: Measuring,
+        snapshot_bytes_per_s: int,
+    ) -> None:
+        self._controller = controller
+        self._host = host
+        self._groups = groups
+        self._metadata_group = metadata_group
+        self._identify = identify
+        self._clock = clock
+        self._measuring = measuring
+        self._bytes_per_s = snapshot_bytes_per_s
+        self._balancing = Balancing(host, measuring, clock, snapshot_bytes_per_s)
+        self._waits: dict[int, str] = {}
+        self._stepped = False
+
+    # -- requests ----------------------------------------------------------------------------------------------------
+
+    async def add_node(
+        self, node: NodeId, peer_host: str, peer_port: int, timeout_ms: int, *, validate_only: bool = False
+    ) -> OperationRecord:
+        """Without an address, a node that was drained is taken back. Raises as ``operations.add_node``, and
+        PreconditionFailed if the node does not answer."""
+        known = self._controller.image.nodes.get(node)
+        if not peer_host and not peer_port and known is not None:
+            peer_host, peer_port = known.peer_host, known.peer_port
+        operations.check_address(peer_host, peer_port)
+        answered = await self._who(peer_host, peer_port, "peer_host")
+        return await self._begin(
+            lambda image, now: operations.add_node(image, node, answered, peer_host, peer_port, now),
+            timeout_ms,
+            validate_only,
+        )
+
+    async def drain_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
+        in_sync = await self._in_sync_after_elections()
+        return await self._begin(
+            lambda image, now: operations.drain_node(image, node, in_sync(image), now), timeout_ms, validate_only
+        )
+
+    async def remove_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
+        return await self._begin(lambda image, now: operations.remove_node(image, node, now), timeout_ms, validate_only)
+
+    async def move_replica(
+        self,
+        topic: str,
+        partition: int,
+        source: NodeId,
+        target: NodeId,
+        timeout_ms: int,
+        *,
+        validate_only: bool = False,
+    ) -> OperationRecord:
+        def decide(image: MetadataImage, now: int) -> Sequence[Event]:
+            return operations.move_replica(image, topic, partition, source, target, self._in_sync(image), now)
+
+        return await self._begin(decide, timeout_ms, validate_only)
+
+    async def repair_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
+        """Raises as ``operations.repair_node``, and PreconditionFailed if the node does not answer."""
+        image = self._controller.image
+        known = image.nodes.get(node)
+        # If the node is unknown, ``operations.repair_node`` raises the error.
+        answered = known.id if known is not None else ReplicaId(node, StoreId(0))
+        if known is not None:
+            answered = await self._who(known.peer_host, known.peer_port, "node_id")
+        in_sync = await self._in_sync_after_elections()
+        return await self._begin(
+            lambda image, now: operations.repair_node(image, node, answered, in_sync(image), now),
+            timeout_ms,
+            validate_only,
+        )
+
+    async def balance(self, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
+        """Where nothing is to be moved, no operation begins: the returned one has no id, and is done. Raises
+        PreconditionFailed if a balance is under way."""
+        self._controller.preview(lambda image: operations.balance(image, 0, 0))
+        image, now = self._controller.image, self._clock.wall_ms()
+        plan, measured = await self._balancing.plan(image)
+        if not (plan.moves or plan.preferences):
+            return _balanced(plan, now)
+        if validate_only:
+            preview = self._controller.preview(lambda image: operations.balance(image, len(plan.moves), now))
+            foreseen = outlook(image, plan.moves, measured.size, self._bytes_per_s, plan.preferences, at_once=1)
+            return _checked(preview.operations[image.next_operation_id], foreseen)
+        begun = await self._begin(lambda image, now: operations.balance(image, len(plan.moves), now), timeout_ms)
+        self._balancing.follow(begun.id, plan, measured)
+        return begun
+
+    async def cancel(self, operation: int, timeout_ms: int) -> OperationRecord:
+        await self._controller.decide(lambda image: operations.cancel(image, operation), timeout_ms)
+        return self._controller.image.operations[operation]
+
+    def get(self, operation: int) -> OperationRecord:
+        """Raises UnknownOperation."""
+        known = self._controller.image.operations.get(operation)
+        if known is None:
+            raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
+        return known
+
+    def waits(self, operation: OperationRecord) -> str:
+        """Return what an operation waits for, as its driver saw it last; if the operation is over, why it ended."""
+        return operation.reason if operation.is_over else self._waits.get(operation.id, "it has yet to be looked at")
+
+    def moves_left(self, operation: OperationRecord) -> int:
+        """Return how many replicas an operation has yet to move."""
+        image = self._controller.image
+        if operation.is_over:
+            return 0
+        if operation.kind is OperationKind.BALANCE:
+            return self._balancing.left(image, operation)
+        return len(operations.left(image, operation))
+
+    async def _who(self, host: str, port: int, field: str) -> ReplicaId:
+        """Return the node and disk that answer at an address. Raises PreconditionFailed."""
+        me = self._host.replicas.me
+        try:
+            request = question(self._controller.cluster_name, me)
+            answer = await self._identify(host, port, request, IDENTIFY_WITHIN_S)
+        except RaftmqError as error:
+            raise PreconditionFailed(
+                f"no node answers at {host}:{port} ({error.message}): is it started, and is its peer port right?",
+                field=field,
+            ) from None
+        if answer.cluster_id not in ("", self._controller.cluster_id):
+            raise PreconditionFailed(
+                f"the node at {host}:{port} belongs to another cluster, {answer.cluster_id}", field=field
+            )
+        return ReplicaId(NodeId(answer.me.node), StoreId(answer.me.store))
+
+    async def _begin(
+        self, decide: Callable[[MetadataImage, int], Sequence[Event]], timeout_ms: int, validate_only: bool = False
+    ) -> OperationRecord:
+        now = self._clock.wall_ms()
+        if validate_only:
+            number = self._controller.image.next_operation_id
+            preview = self._controller.preview(lambda image: decide(image, now))
+            operation = preview.operations[number]
+            moves = moves_of(preview, operation)
+            size = (await self._measuring.survey(preview)).size if moves else {}
+            return _checked(operation, outlook(preview, moves, size, self._bytes_per_s))
+        decided = await self._controller.decide(lambda image: decide(image, now), timeout_ms)
+        started = decided[0]
+        operation = self._controller.image.operations[started.operation]  # type: ignore[union-attr]
+        _log.info("operation began", operation=operation.id, kind=operation.kind.name, node=operation.node)
+        return operation
+
+    def _in_sync(self, image: MetadataImage) -> dict[GroupId, tuple[NodeId, ...]]:
+        return {group: self._host.in_sync(group) for group in image.groups if self._host.leader_of(group) is not None}
+
+    async def _in_sync_after_elections(self) -> Callable[[MetadataImage], operations.InSync]:
+        """Wait for elections in progress, and return a function like ``_in_sync``.
+
+        Where applications create queues all the time, some partition is always in its first election, and must not
+        block an operation on a whole node. So a partition that is created during the wait counts as in sync on the
+        nodes that are up. It is empty, and a move waits for its leader anyway.
+        """
+        first_new = self._controller.image.next_group_id
+        await self._controller.wait_for_leaders()
+
+        def in_sync(image: MetadataImage) -> operations.InSync:
+            known = self._in_sync(image)
+            up = {node.id for node in image.nodes.values() if not node.fenced}
+            for group in map(GroupId, range(first_new, image.next_group_id)):
+                if not known.get(group) and (found := image.partition(group)) is not None:
+                    known[group] = tuple(replica.node for replica in found[1].replicas if replica in up)
+            return known
+
+        return in_sync
+
+    # -- driving -----------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(BUSY_INTERVAL_S if self._stepped else INTERVAL_S)
+            self._stepped = False
+            while not self._host.leads(CONTROLLER_GROUP) or not self._controller.image.running():
+                self._waits.clear()
+                self._balancing.forget()
+                await self._controller.change()
+            try:
+                await self._round()
+            except RaftmqError as error:
+                _log.info("operations wait", reason=error.reason, detail=error.message)
+            except Exception:  # noqa: BLE001  a mistake here must not leave operations undriven for good
+                _log.exception("driving operations failed")
+
+    async def _round(self) -> None:
+        await self._host.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
+        image = self._controller.image
+        running = image.running()
+        waits = await asyncio.gather(*(self._reason_of(self._drive(image, operation)) for operation in running))
+        self._waits = {operation.id: reason for operation, reason in zip(running, waits, strict=True)}
+
+    async def _reason_of(self, work: Awaitable[str]) -> str:
+        """Return what `work` waits for, or its error, as text. Raises NotLeader if this node no longer leads the
+        controller."""
+        try:
+            return await work
+        except NotLeader:
+            if not self._host.leads(CONTROLLER_GROUP):
+                raise
+            return "a leader is being elected"
+        except RaftmqError as error:
+            return error.message
+
+    async def _drive(self, image: MetadataImage, operation: OperationRecord) -> str:
+        """Take the next steps of an operation, and return what the operation waits for."""
+        is_balance = operation.kind is OperationKind.BALANCE
+        next_moves = self._balancing.next_moves if is_balance else operations.next_moves
+        if operation.state is OperationState.RUNNING and next_moves(image, operation):
+            begun = await self._decide(lambda image: next_moves(image, operation))
+            self._balancing.began(operation, begun)
+            return "moves begin"
+        moving = image.moves_of(operation.id)
+        if moving:
+            waits = await asyncio.gather(
+                *(self._reason_of(self._move(image, operation, partition)) for partition in moving)
+            )
+            return "; ".join(
+                f"{image.groups[partition.group][0]}/{partition.partition}: {reason}"
+                for partition, reason in zip(moving, waits, strict=True)
+                if reason
+            )
+        if operation.state is OperationState.CANCELLING:
+            await self._end(operation, is_cancelled=True)
+            return ""
+        if is_balance:
+            waits_for = await self._balancing.look_again(image, operation)
+            if not waits_for:
+                await self._end(operation)
+            return waits_for
+        if left := operations.left(image, operation):
+            topic, partition = left[0]
+            return f"no live node can take the replica of {topic.name}/{partition.partition}, or it is being moved"
+        if operation.kind is OperationKind.MOVE_REPLICA:
+            await self._end(operation, is_cancelled=True, reason="the topic was deleted")
+            return ""
+        if waits_for := self._unsettled(image, operation):
+            return waits_for
+        await self._end(operation)
+        return ""
+
+    async def _move(self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> str:
+        """Take the next step of a move in one group, and return what the move waits for. A move to a lost disk would
+        never end: it is taken back, and begun anew with another disk if its operation still needs it."""
+        found = await self._groups.configuration(partition.group, CALL_TIMEOUT_MS)
+        after = taken(partition.replicas_after)
+        if operation.state is OperationState.CANCELLING or _is_lost(image, operation, partition):
+            step = rollback_step(found, taken(partition.replicas), after)
+        else:
+            step = next_step(found, after)
+        if step.target is not None:
+            self._stepped = True
+            await self._groups.change(partition.group, found.index, step.target, CALL_TIMEOUT_MS)
+            return "the group's configuration changes"
+        if not step.arrived:
+            return step.waits
+        self._stepped = True
+        has_moved = found.membership.voters == frozenset(after)
+        await self._decide(lambda image: _settled(image, operation, partition, has_moved, self._clock.wall_ms()))
+        return ""
+
+    def _unsettled(self, image: MetadataImage, operation: OperationRecord) -> str:
+        """Return what the operation still waits for in the metadata group; empty if nothing."""
+        members = self._metadata_group.membership
+        node, waits = operation.node, self._metadata_group.waits
+        known = image.nodes.get(node)
+        is_stranger = known is not None and not is_vacant(known.id) and known.id not in members.all
+        if operation.kind is OperationKind.ADD_NODE:
+            if known is None or known.id != operation.replica:
+                return f"node {node} has yet to register: it must be up, and reach this cluster"
+            return waits if is_stranger else ""
+        if operation.kind is OperationKind.DRAIN_NODE:
+            if any(voter.node == node for voter in members.all_voters):
+                return waits or f"node {node} still votes on the metadata"
+            # A node that has given up its vote is no member of the group for a moment. If it were removed from the
+            # cluster then, it would never learn of that.
+            return f"node {node} goes on learning the metadata" if is_stranger else ""
+        stale = {replica for replica in members.all if replica.node == node and not image.admits(replica)}
+        if is_stranger:
+            return f"node {node} has yet to learn the metadata"
+        return waits or ("the controller's group forgets the old disk" if stale else "")
+
+    async def _end(self, operation: OperationRecord, *, is_cancelled: bool = False, reason: str = "") -> None:
+        self._stepped = True
+        wall_ms = self._clock.wall_ms()
+
+        def end(image: MetadataImage) -> Sequence[Event]:
+            explain = operations.cancelled_at if is_cancelled else operations.done_at
+            why = reason or explain(image, operation)
+            preferences = [] if is_cancelled else self._balancing.preferences(image, operation)
+            return [
+                *preferences,
+                *operations.ended(image, operation.id, wall_ms, is_cancelled=is_cancelled, reason=why),
+            ]
+
+        await self._decide(end)
+        self._balancing.forget(operation.id)
+        state = "CANCELLED" if is_cancelled else "DONE"
+        _log.info("operation is over", operation=operation.id, kind=operation.kind.name, state=state)
+
+    async def _decide(self, decide: Callable[[MetadataImage], Sequence[Event]]) -> Sequence[Event]:
+        self._stepped = True
+        return await self._controller.decide(decide, CALL_TIMEOUT_MS)
+
+
+@frozen
+class Checked(OperationRecord):
+    """An operation that was only checked, and has not begun."""
+
+    outlook: Outlook | None = None
+
+
+def _checked(operation: OperationRecord, foreseen: Outlook) -> Checked:
+    return Checked(**{field.name: getattr(operation, field.name) for field in fields(operation)}, outlook=foreseen)
+
+
+def _balanced(plan: BalancePlan, wall_ms: int) -> OperationRecord:
+    """The balance of a cluster in which nothing is to be moved."""
+    why = "all nodes have their share"
+    if plan.unmoved:
+        why += f"; left out: {plan.unmoved} partitions with replicas that are not in sync, or are being moved"
+    nobody, nothing = NodeId(0), GroupId(0)
+    return OperationRecord(
+        0, OperationKind.BALANCE, nobody, None, nothing, nobody, "", 0, 0, wall_ms, OperationState.DONE, why, wall_ms
+    )
+
+
+def _is_lost(image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> bool:
+    """Return whether the current move leads to a disk that was replaced, or to a node that was removed. A balance also
+    gives up nodes that are away or drained: others can take the replica."""
+    if partition.move is None:
+        return False
+    known = image.nodes.get(partition.move.target.node)
+    is_away = known is not None and (known.fenced or known.leaving)
+    return not image.admits(partition.move.target) or (operation.kind is OperationKind.BALANCE and is_away)
+
+
+def _settled(
+    image: MetadataImage, operation: OperationRecord, partition: PartitionRecord, has_moved: bool, wall_ms: int
+) -> list[Event]:
+    """Return the events that end a move, and also the operation if it consists of this move alone."""
+    found = image.partition(partition.group)
+    if found is None or found[1] != partition:
+        return []
+    end_move = operations.moved if has_moved else operations.abandoned
+    decided = end_move(image, partition.group)
+    if operation.kind is OperationKind.MOVE_REPLICA:
+        was_late = has_moved and operation.state is OperationState.CANCELLING
+        reason = "it had gone too far to be taken back" if was_late else ""
+        if not has_moved and operation.state is OperationState.RUNNING:
+            reason = "the disk that it led to is not the node's any more"
+        decided += operations.ended(image, operation.id, wall_ms, is_cancelled=not has_moved, reason=reason)
+    return decided
+
+
+@frozen
+class Step:
+    """``target``: the configuration to propose now. ``arrived``: no step is left. Otherwise ``waits`` says what the
+    move waits for."""
+
+    target: Membership | None = None
+    arrived: bool = False
+    waits: str = ""
+
+
+def next_step(found: Configuration, wanted: Collection[ReplicaId]) -> Step:
+    """Return the next step to a configuration of exactly these voters, without learners."""
+    if not found.is_settled:
+        return Step(waits="a change of the group's configuration is being committed")
+    goal = frozenset(wanted)
+    now = found.membership
+    newcomers = goal - now.voters
+    if not newcomers <= now.learners:
+        return Step(Membership(now.voters, learners=newcomers))
+    if late := sorted(newcomers - frozenset(found.caught_up)):
+        behind = found.last_index - found.match_index.get(late[0], 0)
+        return Step(waits=f"the replica on node {late[0].node} catches up: {behind} entries behind")
+    if now.voters != goal or now.learners:
+        return Step(Membership(goal))
+    return Step(arrived=True)
+
+
+def rollback_step(found: Configuration, before: Collection[ReplicaId], after: Collection[ReplicaId]) -> Step:
+    """Return the next step back to `before`, for a move that led to `after`. A move can be taken back only while the
+    new replica has no vote. Once it has a vote, the steps lead on to `after`, and ``arrived`` is true there too."""
+    if not found.is_settled:
+        return Step(waits="a change of the group's configuration is being committed")
+    if found.membership.voters == frozenset(before):
+        return next_step(found, before)
+    return next_step(found, after)
+
+
+REFILL_INTERVAL_S = 0.5
+AT_ONCE = 10
+
+
+class Refilling:
+    """Gives the replicas of recovered partitions their votes back. Each node has one instance, which acts while its
+    node leads the controller. ``run`` returns when cancelled."""
+
+    def __init__(self, controller: Controller, host: LocalPartitions, groups: RaftGroupAdmin) -> None:
+        self._controller = controller
+        self._host = host
+        self._groups = groups
+        self._looked_at: MetadataImage | None = None
+        self._vacant: dict[GroupId, PartitionRecord] = {}
+        """Partitions of that image with vacant seats."""
+        self._short: dict[GroupId, PartitionRecord] = {}
+        """Those of them whose other replicas may not have their votes yet."""
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(REFILL_INTERVAL_S)
+            if not self._host.leads(CONTROLLER_GROUP):
+                self._looked_at = None
+                await self._controller.change()
+                continue
+            if self._controller.image is self._looked_at and not self._short:
+                await self._controller.change()
+                continue
+            try:
+                await self._round()
+            except RaftmqError as error:
+                _log.info("recovered partitions wait", reason=error.reason, detail=error.message)
+
+    async def _round(self) -> None:
+        image = self._controller.image
+        if image is not self._looked_at:
+            self._follow(image)
+        if not self._short:
+            return
+        # As in ``Operations``: after the barrier this node knows all earlier decisions, and it reads each group's
+        # configuration before each step.
+        await self._host.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
+        if self._controller.image is not image:
+            return
+        await asyncio.gather(*(self._step(partition) for _, partition in sorted(self._short.items())[:AT_ONCE]))
+
+    def _follow(self, image: MetadataImage) -> None:
+        """Looks at the topics that have changed, not at all."""
+        if self._looked_at is None:
+            self._vacant = {}
+        for old, new in differences({} if self._looked_at is None else self._looked_at.topics, image.topics):
+            for partition in () if old is None else old.partitions:
+                self._vacant.pop(partition.group, None)
+            for partition in () if new is None else new.partitions:
+                if partition.move is None and 0 < len(taken(partition.replicas)) < len(partition.replicas):
+                    self._vacant[partition.group] = partition
+        self._short, self._looked_at = dict(self._vacant), image
+
+    async def _step(self, partition: PartitionRecord) -> None:
+        try:
+            found = await self._groups.configuration(partition.group, CALL_TIMEOUT_MS)
+            step = next_step(found, taken(partition.replicas))
+            if step.target is not None:
+                await self._groups.change(partition.group, found.index, step.target, CALL_TIMEOUT_MS)
+        except RaftmqError as error:
+            _log.info("a recovered partition waits", group=partition.group, reason=error.message)
+        else:
+            if step.arrived:
+                self._short.pop(partition.group, None)

@@ -1,0 +1,67 @@
+"""Producer ids on one node: blocks come from the controller's leader, single ids from the node's own block."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+from raftmq.common.ids import NodeId
+from raftmq.core.metadata import events, nodes
+from raftmq.errors import NotReady
+from raftmq.internal.v1 import storage_pb2
+
+if TYPE_CHECKING:
+    from raftmq.node.controller.controller import Controller
+
+ALLOCATE_PRODUCER_IDS = "raftmq.controller/AllocateProducerIds"
+
+
+class ProducerIds:
+    """Allocates producer ids, in blocks from `controller`. No id is allocated twice: what is left of a block when its
+    node stops, or replaces the block, is never used."""
+
+    def __init__(self, controller: Controller) -> None:
+        self._controller = controller
+        self._block = range(0)
+        self._allocating = asyncio.Lock()
+
+    async def allocate(self, count: int, timeout_ms: int) -> int:
+        """Return the first of `count` consecutive ids, from this node's block or from a new block. Raises as
+        ``patiently``."""
+        assert 0 < count <= nodes.PRODUCER_ID_BLOCK
+        async with self._allocating:
+            block = self._block
+            if len(block) < count:
+                block = _ids(await self._controller.patiently(ALLOCATE_PRODUCER_IDS, self._request(), timeout_ms))
+            left = block[count:]
+            # Keep the longer rest, so that a few large requests do not use up the ids for many small requests.
+            if len(left) > len(self._block) or block is self._block:
+                self._block = left
+            return block[0]
+
+    async def stock(self, timeout_ms: int) -> None:
+        """Get a new block when a tenth of the present block is left, so that producers can begin while the controller
+        has no quorum. Raises as ``ask_leader``."""
+        if len(self._block) <= nodes.PRODUCER_ID_BLOCK // 10:
+            block = _ids(await self._controller.ask_leader(ALLOCATE_PRODUCER_IDS, self._request(), timeout_ms))
+            if len(block) > len(self._block):
+                self._block = block
+
+    async def answer(self, request: bytes, timeout_ms: int) -> bytes:
+        """Allocate a block to another node. Works on the controller's leader only. Raises as ``decide``, and
+        NotReady."""
+        node = NodeId(storage_pb2.ProducerIdsAllocated.FromString(request).node)
+        if node not in self._controller.image.nodes:
+            raise NotReady(f"node {node} has yet to register: try again")
+        decided = await self._controller.decide(lambda image: nodes.allocate_producer_ids(image, node), timeout_ms)
+        (block,) = decided
+        assert isinstance(block, events.ProducerIdsAllocated)
+        return storage_pb2.ProducerIdsAllocated(node=node, first=block.first, count=block.count).SerializeToString()
+
+    def _request(self) -> bytes:
+        return storage_pb2.ProducerIdsAllocated(node=self._controller.node_id).SerializeToString()
+
+
+def _ids(answer: bytes) -> range:
+    block = storage_pb2.ProducerIdsAllocated.FromString(answer)
+    return range(block.first, block.first + block.count)

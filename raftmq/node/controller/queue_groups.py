@@ -1,0 +1,85 @@
+"""Queue groups on one node: the controller's leader decides, every node knows the outcome from its own image."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from raftmq.core.metadata import queue_groups
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup, find
+from raftmq.errors import DeadlineExceeded, Outcome, UnknownQueueGroup
+from raftmq.internal.v1 import storage_pb2
+from raftmq.settings import QueueSettings
+
+if TYPE_CHECKING:
+    from raftmq.node.controller.controller import Controller
+
+ENSURE_QUEUE_GROUP = "raftmq.controller/EnsureQueueGroup"
+
+
+class QueueGroups:
+    """The queue groups in the metadata of `controller`. ``set`` and ``delete`` work on the controller's leader only,
+    ``ensure`` on any node."""
+
+    def __init__(self, controller: Controller) -> None:
+        self._controller = controller
+
+    def of(self, topic_id: int) -> Sequence[QueueGroupRecord]:
+        """Return the queue groups of a topic, as this node knows them, ordered by number."""
+        return self._controller.image.queue_groups_of(topic_id)
+
+    def known(self, topic: str, name: str) -> QueueGroupRecord | None:
+        record = self._controller.image.topics.get(topic)
+        return (
+            None if record is None else next((group for group in self.of(record.topic_id) if group.name == name), None)
+        )
+
+    async def set(self, request: SetQueueGroup, timeout_ms: int, *, validate_only: bool = False) -> QueueGroupRecord:
+        """Create or change a group, and return the new state. Raises as ``decide``, and if `wish` is invalid."""
+        if validate_only:
+            return _found(self._controller.preview(lambda image: queue_groups.set_group(image, request)), request)
+        await self._controller.decide(lambda image: queue_groups.set_group(image, request), timeout_ms)
+        return _found(self._controller.image, request)
+
+    async def delete(self, topic: str, name: str, timeout_ms: int) -> None:
+        """Raises as ``decide``, UnknownTopic, UnknownQueueGroup."""
+        await self._controller.decide(lambda image: queue_groups.delete_group(image, topic, name), timeout_ms)
+
+    async def ensure(self, topic: str, name: str, timeout_ms: int) -> QueueGroupRecord:
+        """Return the group, created with default settings if it does not exist. Returns once this node knows the group.
+
+        Raises InvalidArgument, UnknownTopic, NoLeader, DeadlineExceeded.
+        """
+        found = self.known(topic, name)
+        if found is not None:
+            return found
+        queue_groups.check_group_name(name)
+        deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
+        request = storage_pb2.EnsureQueueGroup(topic=topic, name=name).SerializeToString()
+        await self._controller.patiently(ENSURE_QUEUE_GROUP, request, timeout_ms)
+        try:
+            async with asyncio.timeout_at(deadline):
+                while (found := self.known(topic, name)) is None:
+                    await self._controller.change()
+        except TimeoutError:
+            raise DeadlineExceeded(
+                f"group {name} is made, but this node has not heard of it yet", outcome=Outcome.NOT_APPLIED
+            ) from None
+        return found
+
+    async def answer(self, request: bytes, timeout_ms: int) -> bytes:
+        """Answer the request that ``ensure`` on any node sends to the leader."""
+        asked = storage_pb2.EnsureQueueGroup.FromString(request)
+        new_group = SetQueueGroup(asked.topic, asked.name, QueueSettings(), only_new=True)
+        await self._controller.decide(lambda image: queue_groups.set_group(image, new_group), timeout_ms)
+        return b""
+
+
+def _found(image: MetadataImage, request: SetQueueGroup) -> QueueGroupRecord:
+    topic = image.topics.get(request.topic)
+    found = None if topic is None else find(image, topic.topic_id, request.name)
+    if found is None:
+        raise UnknownQueueGroup(f"group {request.name} was set, and deleted at once", outcome=Outcome.APPLIED)
+    return found

@@ -1,0 +1,74 @@
+"""Logs that partitions on this node can elect no leader, which nodes are missing, and when that is over.
+
+Without these lines, a lost quorum looks like any election in the log of a remaining node: a leadership ends, and no
+line follows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import structlog
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, PartitionId
+from raftmq.common.timers import next_turn
+from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.membership import SILENT_AFTER_MS, missing
+
+_log = structlog.get_logger(__name__)
+
+INTERVAL_S = 1.0
+NAMED = 5
+"""The most partitions that a log line names."""
+
+
+class QuorumWatch:
+    """Looks for lost quorums once a second. ``run`` returns when cancelled."""
+
+    def __init__(
+        self, replicas: ReplicaManager, partition_of: Callable[[GroupId], tuple[str, PartitionId] | None]
+    ) -> None:
+        self._replicas = replicas
+        self._partition_of = partition_of
+        self._seen: dict[tuple[NodeId, ...], list[GroupId]] = {}
+        self._logged: dict[tuple[NodeId, ...], list[GroupId]] = {}
+
+    async def run(self) -> None:
+        while True:
+            await next_turn(INTERVAL_S)
+            self.look()
+
+    def look(self) -> None:
+        """Look once. Lost quorums are logged when two looks in a row find the same, because leaderships end one after
+        the other."""
+        seen, before = self._lost(), self._seen
+        self._seen = seen
+        if seen != before or seen == self._logged:
+            return
+        for away, groups in seen.items():
+            if self._logged.get(away) != groups:
+                _log.error("quorum lost", away=list(away), count=len(groups), partitions=self._named(groups))
+        if not seen:
+            _log.info("quorum is back", count=len({group for groups in self._logged.values() for group in groups}))
+        self._logged = seen
+
+    def _lost(self) -> dict[tuple[NodeId, ...], list[GroupId]]:
+        """Return the groups that can elect no leader, by the nodes that are missing."""
+        silent = {node for node in self._replicas.heartbeats.nodes if self._replicas.silence(node) >= SILENT_AFTER_MS}
+        found: dict[tuple[NodeId, ...], list[GroupId]] = {}
+        for group_id, group in self._replicas.groups.items() if silent else ():
+            if group.halted is None and group.node.leader is None:
+                away = missing((voter.node for voter in group.voters()), silent.__contains__)
+                if away:
+                    found.setdefault(tuple(away), []).append(group_id)
+        return found
+
+    def _named(self, groups: list[GroupId]) -> str:
+        named = [self._name(group) for group in groups[:NAMED]]
+        return ", ".join(named) + (f" and {len(groups) - NAMED} more" if len(groups) > NAMED else "")
+
+    def _name(self, group: GroupId) -> str:
+        if group == CONTROLLER_GROUP:
+            return "the cluster's metadata"
+        partition = self._partition_of(group)
+        return f"group {group}" if partition is None else f"{partition[0]}/{partition[1]}"

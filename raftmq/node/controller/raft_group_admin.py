@@ -1,0 +1,94 @@
+"""Reads and changes the configurations of Raft groups, by requests to the leaders of the groups on any node."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.core.raft.types import Membership
+from raftmq.core.records.membership import membership_from_proto, membership_to_proto
+from raftmq.errors import NoLeader
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.interfaces import Clock, Forward
+from raftmq.node.replica import membership
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.membership import Configuration
+
+INSPECT_GROUP = "raftmq.controller/InspectGroup"
+CHANGE_GROUP = "raftmq.controller/ChangeGroup"
+GROUP_METHODS = frozenset((INSPECT_GROUP, CHANGE_GROUP))
+
+
+class RaftGroupAdmin:
+    """Sends requests to the leaders of groups, and answers such requests (``handle``). Errors are RaftmqError."""
+
+    def __init__(self, host: LocalPartitions, forward: Forward, clock: Clock) -> None:
+        self._host = host
+        self._forward = forward
+        self._clock = clock
+
+    async def configuration(self, group_id: GroupId, timeout_ms: int) -> Configuration:
+        """Return the configuration of a group, as it is at some moment after the call began."""
+        request = peer_pb2.InspectGroupRequest(group=group_id)
+        answer = await self._ask(group_id, INSPECT_GROUP, request.SerializeToString(), timeout_ms)
+        return _from_proto(peer_pb2.InspectGroupResponse.FromString(answer))
+
+    async def change(self, group_id: GroupId, expected: LogIndex, target: Membership, timeout_ms: int) -> None:
+        """Propose `target`, if the group still has the configuration of log entry `expected`."""
+        request = peer_pb2.ChangeGroupRequest(
+            group=group_id, expected_index=expected, target=membership_to_proto(target)
+        )
+        await self._ask(group_id, CHANGE_GROUP, request.SerializeToString(), timeout_ms)
+
+    async def handle(self, method: str, request: bytes, timeout_ms: int) -> bytes:
+        """Answer a request, as the leader of a group."""
+        if method == INSPECT_GROUP:
+            group_id = GroupId(peer_pb2.InspectGroupRequest.FromString(request).group)
+            await self._host.barrier(group_id, timeout_ms)
+            found = membership.configuration(self._host.replicas, group_id, self._clock.tick())
+            return _to_proto(found).SerializeToString()
+        change = peer_pb2.ChangeGroupRequest.FromString(request)
+        target = membership_from_proto(change.target)
+        expected = LogIndex(change.expected_index)
+        membership.propose_membership(self._host.replicas, GroupId(change.group), expected, target, self._clock.tick())
+        return peer_pb2.ChangeGroupResponse().SerializeToString()
+
+    async def _ask(self, group_id: GroupId, method: str, request: bytes, timeout_ms: int) -> bytes:
+        leader = self._leader(group_id)
+        if leader is None:
+            raise NoLeader(f"no leader of group {group_id} is known")
+        if leader == self._host.replicas.me.node:
+            return await self.handle(method, request, timeout_ms)
+        return await self._forward(leader, method, request, timeout_ms)
+
+    def _leader(self, group_id: GroupId) -> NodeId | None:
+        """Return the leader that the replica on this node knows, or else the leader of the last notice: the replica may
+        have been removed from the group, and then gets no more messages."""
+        leader = self._host.leader_of(group_id)
+        if leader is not None:
+            return leader[0]
+        notice = self._host.replicas.leaders.get(group_id)
+        return None if notice is None or notice.leader == self._host.replicas.me.node else notice.leader
+
+
+def _to_proto(found: Configuration) -> peer_pb2.InspectGroupResponse:
+    return peer_pb2.InspectGroupResponse(
+        membership=membership_to_proto(found.membership),
+        membership_index=found.index,
+        is_settled=found.is_settled,
+        caught_up=to_fields(found.caught_up),
+        last_index=found.last_index,
+        members=to_fields(tuple(found.match_index)),
+        match_indexes=found.match_index.values(),
+    )
+
+
+def _from_proto(message: peer_pb2.InspectGroupResponse) -> Configuration:
+    members = [from_message(ReplicaId, member) for member in message.members]
+    return Configuration(
+        membership_from_proto(message.membership),
+        LogIndex(message.membership_index),
+        message.is_settled,
+        tuple(from_message(ReplicaId, member) for member in message.caught_up),
+        dict(zip(members, map(LogIndex, message.match_indexes), strict=True)),
+        LogIndex(message.last_index),
+    )

@@ -1,0 +1,238 @@
+"""Creates and removes this node's replicas as the metadata says. Knows whether this node's metadata is up to date."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+
+import structlog
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, ReplicaId
+from raftmq.core.metadata.features import COMPACTED_END
+from raftmq.core.metadata.image import MetadataImage, PartitionRecord, TopicRecord
+from raftmq.core.metadata.maps import touched
+from raftmq.core.partition.message_ids import Window
+from raftmq.core.raft.types import Membership
+from raftmq.core.records.state import TopicKind
+from raftmq.node.replica.compaction.policy import Compaction
+from raftmq.node.replica.log_maintenance import Retention
+from raftmq.node.replica.manager import ReplicaManager
+
+
+def retention(topic: TopicRecord) -> Retention | None:
+    """What the partitions of `topic` keep. None: they remove nothing by age or size."""
+    settings = topic.settings
+    if not settings.deletes:
+        return None
+    # The policy drop_oldest only moves the start of a full partition's log: retention deletes the entries.
+    moves_start = settings.overflow == "drop_oldest" or topic.kind is not TopicKind.RECORDS
+    if not (settings.retention_ms or settings.retention_bytes or moves_start):
+        return None
+    return Retention(settings.retention_ms, settings.retention_bytes)
+
+
+def compaction(topic: TopicRecord, cluster_version: int) -> Compaction | None:
+    """How the partitions of `topic` are compacted. None: they keep what a newer record of a key has replaced."""
+    settings = topic.settings
+    if not settings.compacts:
+        return None
+    return Compaction(
+        settings.delete_retention_ms,
+        settings.min_compaction_lag_ms,
+        settings.max_compaction_lag_ms,
+        settings.min_dirty_percent,
+        has_moved_keys=bool(topic.partitions[-1].added_ms),
+        includes_newest=cluster_version >= COMPACTED_END,
+    )
+
+
+def _window(topic: TopicRecord) -> Window | None:
+    """How long the partitions of `topic` remember message ids. None: it was created before topics had a say in that."""
+    count, age_ms = topic.settings.message_id_window_count, topic.settings.message_id_window_ms
+    return Window(count, age_ms) if count and age_ms else None
+
+
+class ReplayProgress:
+    """A node is *current* when it has applied an entry of its present term, everything that its own log held when it
+    started, and everything that its first leader called committed. Must be created before the replicas run.
+
+    An entry of the present term comes after everything that was ever committed before that term. But the previous
+    process of this node may have known more entries of the same term, and acted upon them. These entries are in the
+    log: whatever a node does because of an entry is written after the entry. If another leader has cut off the end of
+    that log, nothing of that end was committed, and the log has an entry of a later term instead.
+    """
+
+    def __init__(self, replicas: ReplicaManager) -> None:
+        self._replicas = replicas
+        group = replicas.group(CONTROLLER_GROUP)
+        self._began_at = LogIndex(0) if group is None else group.node.last_index
+        self._commit_at_start: LogIndex | None = None
+        """The commit index when a leader first sent a message to this process, or when this process first led."""
+        self._committed_before = LogIndex(0) if group is None else group.node.commit_index
+        """As far as this node knew when the previous process ended."""
+        self._has_read = False
+        self._was_current = False
+        self._began_in = None if group is None else group.node.term_at(group.node.last_index)
+
+    def is_current(self) -> bool:
+        group = self._replicas.group(CONTROLLER_GROUP)
+        if group is None:
+            return False
+        if self._commit_at_start is None:
+            self._commit_at_start = group.node.commit_index if group.can_serve() else group.node.heard_commit
+        applied = group.machine.applied_index
+        term = group.node.term_at(applied)
+        is_current = (
+            self._commit_at_start is not None
+            and applied >= self._commit_at_start
+            and term == group.node.term
+            and (applied >= self._began_at or term != self._began_in)
+        )
+        self._was_current = self._was_current or is_current
+        return is_current
+
+    def has_read(self) -> bool:
+        """Return whether this node has applied everything that the previous process knew to be committed."""
+        if not self._has_read:
+            group = self._replicas.group(CONTROLLER_GROUP)
+            self._has_read = group is None or group.machine.applied_index >= self._committed_before
+        return self._has_read
+
+    def was_current(self) -> bool:
+        """Return whether the image has been current once since the start: it then has everything that was committed by
+        the start."""
+        return self._was_current or self.is_current()
+
+
+_log = structlog.get_logger(__name__)
+
+CREATED_AT_ONCE = 200
+"""The most replicas that are created without a pause. Each takes a fraction of a millisecond: for a topic with
+thousands of partitions, all nodes would do nothing else for seconds, at the same time."""
+SLICE_S = 0.02
+"""The longest time without a pause, if each replica takes longer: no heartbeat waits for more than this."""
+PAUSE_MAX_S = 0.2
+
+
+class Reconciler:
+    """Acts only on an image that is *current* (``ReplayProgress``): an older image shows topics that are long deleted,
+    or lacks topics that exist by now. A group that a current image does not list is deleted. A group that a current
+    image is the first to list is new: a disk that once lost rows cannot have lost a row of *that* group."""
+
+    def __init__(self, replicas: ReplicaManager, is_current: Callable[[], bool]) -> None:
+        self._replicas = replicas
+        self._is_current = is_current
+        self._done: MetadataImage | None = None
+        self._newest: MetadataImage | None = None
+        self._missing: dict[GroupId, tuple[TopicRecord, PartitionRecord]] = {}
+        """Partitions of `_newest` with a replica on this node that is yet to be created, in turn."""
+        self._next: asyncio.TimerHandle | None = None
+        """The timer after which more of them are created."""
+        self._new_from: GroupId | None = None
+        """Groups from this number on were created after this process had a current image."""
+
+    def follow(self, image: MetadataImage) -> None:
+        """Create and remove replicas as `image` says. Idempotent; must be called whenever group 0 has made progress on
+        this node."""
+        if image is self._done or not self._is_current():
+            return
+        if image is not self._newest:
+            before, self._newest = self._newest, image
+            self._compare(image, self._concerned(before, image))
+        pause_s = self._create_some(image)
+        if not self._missing:
+            self._done = image
+        elif self._next is None:
+            self._next = asyncio.get_running_loop().call_later(pause_s, self._go_on)
+
+    def _concerned(self, before: MetadataImage | None, image: MetadataImage) -> list[GroupId]:
+        """The groups that may be other in `image` than `before`. Once in a long while these are all that this node has
+        heard of: it may have been told who leads a group that was deleted already."""
+        names = None if before is None else touched(before.topics, image.topics)
+        replicas = self._replicas
+        if before is None or names is None or before.cluster_version != image.cluster_version:
+            known = (*replicas.groups, *replicas.leaders, *replicas.tombstones.groups, *self._missing)
+            return sorted({*image.groups, *known} - {CONTROLLER_GROUP})
+        topics = [topic for name in names for topic in (before.topics.get(name), image.topics.get(name)) if topic]
+        new = map(GroupId, range(before.next_group_id, image.next_group_id))
+        return sorted({*new, *(partition.group for topic in topics for partition in topic.partitions)})
+
+    def _compare(self, image: MetadataImage, group_ids: Iterable[GroupId]) -> None:
+        """Among these groups, find the replicas that are to be created, remove deleted replicas, and apply the settings
+        of topics."""
+        if self._new_from is None:
+            self._new_from = image.next_group_id
+        replicas, deleted = self._replicas, list[GroupId]()
+        for group_id in group_ids:
+            found, runs = image.partition(group_id), replicas.group(group_id) is not None
+            if found is not None and replicas.me in (*found[1].replicas, *found[1].replicas_after):
+                topic = found[0]
+                compacts = compaction(topic, image.cluster_version)
+                replicas.maintenance.apply_to(group_id, retention(topic), _window(topic), compacts)
+                if not runs:
+                    self._missing[group_id] = found
+                continue
+            self._missing.pop(group_id, None)
+            replicas.maintenance.clear_settings(group_id)
+            if _is_gone(group_id, image):
+                if runs:
+                    _log.info("removing replica", group=group_id)
+                    replicas.drop(group_id, lives_on=found is not None)
+                if found is None:
+                    deleted.append(group_id)
+        replicas.forget(deleted)
+
+    def _create_some(self, image: MetadataImage) -> float:
+        """Create as many replicas as a short time allows. Return for how many seconds the node should then do other
+        work: as long as this took, and longer if the node is late with other work already."""
+        now = asyncio.get_running_loop().time
+        began, created = now(), list[GroupId]()
+        while self._missing and len(created) < CREATED_AT_ONCE and now() - began < SLICE_S:
+            topic, partition = self._missing.pop(next(iter(self._missing)))
+            self._create(image, topic, partition)
+            created.append(partition.group)
+        if created:
+            _log.info("created replicas", count=len(created), first=created[0], last=created[-1])
+        return max(now() - began, min(self._replicas.heartbeats.lateness / 1000, PAUSE_MAX_S))
+
+    def _go_on(self) -> None:
+        """Create more replicas, after the pause for other work. `_newest` is the newest image by now."""
+        self._next = None
+        if self._newest is not None:
+            self.follow(self._newest)
+
+    def _create(self, image: MetadataImage, topic: TopicRecord, partition: PartitionRecord) -> None:
+        """Create a replica. It is always assigned to this node's very disk: assignments name node *and* store.
+
+        Only the replicas that a group begins with are given its first configuration. A replica that is added later has
+        no configuration until the leader sends it the log.
+        """
+        me = self._replicas.me
+        assert self._new_from is not None
+        is_first = partition.moves == 0 and me in partition.replicas
+        first_leader = self._first_leader(image, partition)
+        self._replicas.create(
+            partition.group,
+            Membership(frozenset(partition.replicas if is_first else ())),
+            eager=is_first and first_leader == me,
+            is_new=partition.group >= self._new_from,
+            kind=topic.kind,
+        )
+        if is_first and first_leader != me:
+            self._replicas.elections.leave_to(partition.group, first_leader)
+
+    def _first_leader(self, image: MetadataImage, partition: PartitionRecord) -> ReplicaId:
+        """Return the replica that campaigns at once in a new partition: the preferred leader, or the next replica if
+        that node is down. This only saves an election timeout, so it is safe for nodes to disagree."""
+
+        def is_up(replica: ReplicaId) -> bool:
+            node = image.nodes.get(replica.node)
+            return node is not None and not node.fenced and not self._replicas.heartbeats.is_dead(replica)
+
+        return next(filter(is_up, partition.replicas), partition.replicas[0])
+
+
+def _is_gone(group_id: GroupId, image: MetadataImage) -> bool:
+    """Return whether a group that `image` does not list on this node was deleted. If `image` has not allocated the
+    group's number yet, the group did not come from this node's metadata, and is kept: better keep too much."""
+    return group_id != CONTROLLER_GROUP and group_id < image.next_group_id

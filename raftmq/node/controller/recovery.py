@@ -1,0 +1,427 @@
+"""Recovers Raft groups that have lost their majority for good. Any remaining node can drive the recovery: the node that
+the operator asks.
+
+    survey ──> plan ──(an operator agrees to this very plan)──> survey ──> the same plan? ──> metadata, then partitions
+
+Each group is recovered in the two steps of ``raft/forcing.py``. Between the metadata and the partitions, the lost disks
+are given up in the metadata (``metadata/operations.py``). If a recovery breaks off, the groups that were not recovered
+stay without a leader, as before: the next plan contains them.
+
+**While a lost node is merely cut off**, no group may be recovered without it, or two histories would go on. No node can
+know for certain that a disk is lost. So an operator who agrees to a plan confirms that its disks are gone, and the plan
+is refused while one of these disks answers or any remaining node hears it. If such a disk comes back later, every node
+that knows of the recovery drops its frames (``refuses``) and informs it. So the disk's node stops by itself, even if
+another disk that was given up is back with it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import structlog
+from google.protobuf.message import DecodeError
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
+from raftmq.common.protobuf import from_message, to_fields
+from raftmq.core.metadata.image import taken
+from raftmq.core.metadata.operations import give_up, is_given_up
+from raftmq.core.raft.forcing import next_era
+from raftmq.core.raft.membership import halves, majority
+from raftmq.core.raft.types import Membership
+from raftmq.core.records.membership import membership_from_proto, membership_to_proto
+from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFailed, RaftmqError, Unimplemented
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.controller.controller import Controller
+from raftmq.node.controller.formation import Identify, ask_all, question
+from raftmq.node.interfaces import Clock, Forward, PeerInfo
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.recovery import Held, held
+
+
+def held_to_proto(replicas: Iterable[Held], heard: Sequence[ReplicaId]) -> peer_pb2.SurveyReplicasResponse:
+    response = peer_pb2.SurveyReplicasResponse(heard=to_fields(tuple(heard)))
+    for replica in replicas:
+        fields = to_fields(replica)
+        del fields["replica"]
+        fields["membership"] = membership_to_proto(replica.membership) if replica.membership.voters else None
+        response.replicas.add(**fields)
+    return response
+
+
+def held_from_proto(message: peer_pb2.SurveyReplicasResponse, disk: ReplicaId) -> tuple[list[Held], list[ReplicaId]]:
+    """Return the replicas on `disk`, and the disks that its node hears."""
+    replicas = []
+    for replica in message.replicas:
+        has_voters = replica.HasField("membership")
+        membership = membership_from_proto(replica.membership) if has_voters else Membership(frozenset())
+        replicas.append(from_message(Held, replica, replica=disk, membership=membership))
+    return replicas, _replicas_from(message.heard)
+
+
+def _replicas_from(messages: Iterable[peer_pb2.ReplicaId]) -> list[ReplicaId]:
+    return [from_message(ReplicaId, message) for message in messages]
+
+
+def terms_from(messages: Iterable[peer_pb2.GroupTerm]) -> dict[GroupId, tuple[Term, frozenset[ReplicaId]]]:
+    return {
+        GroupId(message.group): (Term(message.term), frozenset(_replicas_from(message.learners)))
+        for message in messages
+    }
+
+
+@frozen
+class Lost:
+    """A Raft group that has lost its majority."""
+
+    group: GroupId
+    best: Held
+    """The state of the replica with the most complete log."""
+    left: tuple[ReplicaId, ...]
+    """All replicas that are left and can be read, with that of `best`, ascending."""
+    gone: tuple[ReplicaId, ...]
+    newest_term: Term
+    begins_anew: bool = False
+    """No replica of the group is left: an empty replica is to be made on the disk of `best`."""
+
+
+@frozen
+class Plan:
+    """``id`` identifies exactly this plan. It is empty when no group needs recovery."""
+
+    id: str
+    given_up: tuple[ReplicaId, ...]
+    groups: tuple[Lost, ...]
+
+
+def make_plan(
+    cluster_id: str,
+    nodes: Sequence[ReplicaId],
+    held: Iterable[Held],
+    assigned: Mapping[GroupId, Sequence[ReplicaId]],
+    terms: Mapping[GroupId, Term],
+) -> Plan:
+    """`nodes`: the remaining nodes with their disks; `held`: all replicas on these disks. `assigned`: the disks that
+    should have replicas of each partition; `terms`: the last known term in which each partition had a leader."""
+    by_group: dict[GroupId, list[Held]] = {}
+    for item in held:
+        by_group.setdefault(item.group, []).append(item)
+    found = [_lost(replicas, nodes) for _, replicas in sorted(by_group.items())]
+    for group, replicas in sorted(assigned.items()):
+        if group not in by_group and not set(replicas) & set(nodes):
+            found.append(_anew(group, replicas, nodes, terms.get(group, Term(0))))
+    lost = [item for item in found if item is not None]
+    given_up = tuple(sorted({member for group in lost for member in group.gone}))
+    return Plan(_digest(cluster_id, given_up, lost) if lost else "", given_up, tuple(lost))
+
+
+def _anew(group: GroupId, replicas: Sequence[ReplicaId], nodes: Sequence[ReplicaId], term: Term) -> Lost:
+    disk = nodes[group % len(nodes)]
+    empty = Held(disk, group, term, Term(0), LogIndex(0), Membership(frozenset()))
+    return Lost(group, empty, (disk,), tuple(sorted(taken(replicas))), term, begins_anew=True)
+
+
+def _lost(replicas: Sequence[Held], nodes: Collection[ReplicaId]) -> Lost | None:
+    """Return None if the group has a majority and can elect a leader, or if none of its replicas can be read."""
+    readable = [state for state in replicas if state.reads and state.replica in state.membership.all]
+    if not readable:
+        return None
+    best = max(readable, key=_completeness)
+    present = {state.replica for state in readable}
+    if any(state.leads for state in readable) and _is_majority(best.membership, present):
+        return None
+    if _is_majority(best.membership, {state.replica for state in readable if state.votes}):
+        return None
+    gone = tuple(sorted(taken(best.membership.all - set(nodes))))
+    return Lost(best.group, best, tuple(sorted(present)), gone, max(state.term for state in replicas))
+
+
+def _completeness(one: Held) -> tuple[int, int, bool, int]:
+    """Sort key: last term, then last index, as in ``raft.forcing``. Between equal logs, a replica that votes comes
+    first, because it can lead at once; then the lowest node number."""
+    return one.last_term, one.last_index, one.votes, -one.replica.node
+
+
+def _is_majority(membership: Membership, there: Collection[ReplicaId]) -> bool:
+    return all(len(voters & set(there)) >= majority(len(voters)) for voters in halves(membership))
+
+
+def _digest(cluster_id: str, given_up: Sequence[ReplicaId], lost: Sequence[Lost]) -> str:
+    """Two plans have the same digest if they agree in everything that an operator reads before agreeing to one."""
+    known = [
+        (group.group, group.best.replica, group.best.last_term, group.best.last_index, group.left, group.gone)
+        for group in lost
+    ]
+    return hashlib.blake2b(repr((cluster_id, given_up, known)).encode(), digest_size=5).hexdigest()
+
+
+_log = structlog.get_logger(__name__)
+
+SURVEY = "raftmq.recovery/Survey"
+STAND_BACK = "raftmq.recovery/StandBack"
+LEAD_ALONE = "raftmq.recovery/LeadAlone"
+GIVE_UP = "raftmq.recovery/GiveUp"
+GIVEN_UP = "raftmq.recovery/GivenUp"
+RECOVERY_METHODS = frozenset((SURVEY, STAND_BACK, LEAD_ALONE, GIVE_UP, GIVEN_UP))
+
+CALL_TIMEOUT_MS = 10_000
+IDENTIFY_WITHIN_S = 2.0
+GIVEN_UP_NOTICE_EVERY_MS = 1_000
+
+Address = tuple[str, int]
+
+
+@frozen
+class Survey:
+    """What the remaining nodes have answered."""
+
+    there: tuple[ReplicaId, ...]
+    held: tuple[Held, ...]
+    heard: Mapping[ReplicaId, NodeId]
+    """Disks that a remaining node hears, each with the number of a node that hears it."""
+    replaced: frozenset[NodeId]
+    """Nodes that answer with a disk that belongs to no cluster yet, or that was restored from an older copy."""
+
+
+class Recovery:
+    """Each node has one instance. It asks the other nodes, and answers them (``handle``). Errors are RaftmqError."""
+
+    def __init__(
+        self,
+        controller: Controller,
+        host: LocalPartitions,
+        forward: Forward,
+        identify: Identify,
+        addresses: Callable[[], Mapping[NodeId, Address]],
+        clock: Clock,
+        heard_within_ms: int,
+    ) -> None:
+        """`heard_within_ms`: a node heard within this time counts as alive. A node that runs and is not cut off is
+        heard more often."""
+        self.trouble = ""
+        """Not empty if the other nodes have given up this node's disk: its replicas then take no further part."""
+        self._controller = controller
+        self._host = host
+        self._forward = forward
+        self._identify = identify
+        self._addresses = addresses
+        self._clock = clock
+        self._heard_within_ms = heard_within_ms
+        self._driving = asyncio.Lock()
+        self._notified: dict[ReplicaId, int] = {}
+        self._notifying: set[asyncio.Task[None]] = set()
+
+    @property
+    def _me(self) -> ReplicaId:
+        return self._host.replicas.me
+
+    # -- planning ----------------------------------------------------------------------------------------------------
+
+    async def plan(self) -> tuple[Plan, Survey]:
+        """Return what a recovery would do now. Raises PreconditionFailed while a disk to be given up is alive."""
+        if self.trouble:
+            raise PreconditionFailed(self.trouble)
+        survey = await self._survey()
+        plan = make_plan(
+            self._controller.cluster_id,
+            survey.there,
+            survey.held,
+            {partition.group: partition.replicas_after for _, partition in self._controller.image.partitions()},
+            {group: notice.term for group, notice in self._host.replicas.leaders.items()},
+        )
+        for disk in plan.given_up:
+            if disk in survey.heard and disk.node not in survey.replaced:
+                raise PreconditionFailed(
+                    f"node {disk.node} lives: node {survey.heard[disk]} hears it, or has until a moment ago. Nothing "
+                    "can be recovered without a node that is only cut off: mend the network"
+                )
+        return plan, survey
+
+    async def _survey(self) -> Survey:
+        addresses = {node: at for node, at in sorted(self._addresses().items()) if node != self._me.node}
+        request = question(self._controller.cluster_name, self._me)
+        answers = await ask_all(addresses, self._identify, request, IDENTIFY_WITHIN_S)
+        there, replaced = [self._me], set[NodeId]()
+        for node, answer in answers.items():
+            if answer is not None and answer.me.node == node:
+                if answer.lost_history:
+                    replaced.add(node)  # it waits for other nodes, which may have lost history too
+                elif answer.cluster_id == self._controller.cluster_id:
+                    there.append(ReplicaId(node, StoreId(answer.me.store)))
+                elif not answer.cluster_id:
+                    replaced.add(node)
+        surveyed = await asyncio.gather(*(self._held_by(replica) for replica in there))
+        return Survey(
+            tuple(sorted(there)),
+            tuple(replica for replicas, _ in surveyed for replica in replicas),
+            {disk: node.node for node, (_, heard) in zip(there, surveyed, strict=True) for disk in heard},
+            frozenset(replaced),
+        )
+
+    async def _held_by(self, disk: ReplicaId) -> tuple[list[Held], list[ReplicaId]]:
+        try:
+            answer = await self._ask(disk.node, SURVEY, b"")
+        except Unimplemented:
+            raise PreconditionFailed(
+                f"node {disk.node} runs a version of raftmq that cannot take part: upgrade it first"
+            ) from None
+        except RaftmqError as error:
+            raise NotReady(
+                f"node {disk.node} is there, and cannot say what it holds ({error.message}): try again"
+            ) from None
+        return held_from_proto(peer_pb2.SurveyReplicasResponse.FromString(answer), disk)
+
+    # -- carrying out ------------------------------------------------------------------------------------------------
+
+    async def carry_out(self, plan_id: str) -> tuple[Plan, Survey]:
+        """Carry out the plan with this id. Raises PreconditionFailed if a plan made now would be another."""
+        async with self._driving:
+            plan, survey = await self.plan()
+            if plan.id != plan_id:
+                raise PreconditionFailed(
+                    "this is not the plan that would be made now: nodes have come back or gone since, or it was "
+                    "carried out. 'raftmq cluster recover' shows the new one",
+                    field="plan_id",
+                )
+            _log.warning("recovering without a majority", given_up=[str(disk) for disk in plan.given_up])
+            metadata = [group for group in plan.groups if group.group == CONTROLLER_GROUP]
+            await self._go_on(metadata)
+            await self._give_up(plan, metadata)
+            await self._go_on([group for group in plan.groups if group.group != CONTROLLER_GROUP])
+            return plan, survey
+
+    async def _go_on(self, groups: Collection[Lost]) -> None:
+        """Take the two steps one after the other, each in all of these groups at once."""
+        terms = {group.group: next_era(group.newest_term, group.best.replica) for group in groups}
+        standing_back: dict[NodeId, list[peer_pb2.GroupTerm]] = {}
+        leading_alone: dict[NodeId, list[peer_pb2.GroupTerm]] = {}
+        for group in groups:
+            for replica in group.left:
+                standing_back.setdefault(replica.node, []).append(
+                    peer_pb2.GroupTerm(group=group.group, term=terms[group.group])
+                )
+            learners = tuple(replica for replica in group.left if replica != group.best.replica)
+            leading_alone.setdefault(group.best.replica.node, []).append(
+                peer_pb2.GroupTerm(group=group.group, term=terms[group.group], learners=to_fields(learners))
+            )
+        for method, kind, steps in (
+            (STAND_BACK, peer_pb2.StandBackRequest, standing_back),
+            (LEAD_ALONE, peer_pb2.LeadAloneRequest, leading_alone),
+        ):
+            requests = {node: kind(groups=asked).SerializeToString() for node, asked in sorted(steps.items())}
+            await asyncio.gather(*(self._ask(node, method, request) for node, request in requests.items()))
+
+    async def _give_up(self, plan: Plan, metadata: Collection[Lost]) -> None:
+        request = peer_pb2.GiveUpRequest(
+            disks=to_fields(plan.given_up),
+            groups=[
+                peer_pb2.RecoveredGroup(group=group.group, left=to_fields(group.left))
+                for group in sorted(plan.groups, key=lambda group: group.group)
+                if group not in metadata
+            ],
+        )
+        leader = self._controller.controller()
+        node = next((group.best.replica.node for group in metadata), None if leader is None else leader[0])
+        if node is None:
+            raise NoLeader("the controller has no leader now: try again")
+        await self._ask(node, GIVE_UP, request.SerializeToString())
+
+    async def _ask(self, node: NodeId, method: str, request: bytes) -> bytes:
+        if node == self._me.node:
+            return await self.handle(method, request, CALL_TIMEOUT_MS)
+        return await self._forward(node, method, request, CALL_TIMEOUT_MS)
+
+    # -- what other nodes ask ----------------------------------------------------------------------------------------
+
+    async def handle(self, method: str, request: bytes, timeout_ms: int) -> bytes:
+        """Answer a request of another node. Raises RaftmqError."""
+        try:
+            replicas, now = self._host.replicas, self._clock.tick()
+            if method == SURVEY:
+                known = [held(group) for group in replicas.groups.values()]
+                heartbeats = replicas.heartbeats
+                heard = [
+                    ReplicaId(node, heartbeats.peer(node).store)
+                    for node in heartbeats.nodes
+                    if heartbeats.silence(node, now) < self._heard_within_ms
+                ]
+                return held_to_proto(known, heard).SerializeToString()
+            if method == GIVEN_UP:
+                self._heard_given_up(from_message(ReplicaId, peer_pb2.GivenUpRequest.FromString(request).disk))
+            elif method == GIVE_UP:
+                asked = peer_pb2.GiveUpRequest.FromString(request)
+                disks = _replicas_from(asked.disks)
+                left = {GroupId(group.group): _replicas_from(group.left) for group in asked.groups}
+                wall_ms = self._clock.wall_ms()
+                await self._controller.decide(lambda image: give_up(image, disks, left, wall_ms), timeout_ms)
+            elif method == STAND_BACK:
+                terms = terms_from(peer_pb2.StandBackRequest.FromString(request).groups)
+                back = {group: term for group, (term, _) in terms.items()}
+                await self._until_there(back, timeout_ms)
+                await self._durably(lambda done: replicas.recovering.stand_back(back, now, done), timeout_ms)
+            else:
+                alone = terms_from(peer_pb2.LeadAloneRequest.FromString(request).groups)
+                await self._durably(lambda done: replicas.recovering.lead_alone(alone, now, done), timeout_ms)
+                _log.warning("leading without a majority", groups=sorted(alone))
+            return peer_pb2.RecoveryStepResponse().SerializeToString()
+        except DecodeError:
+            raise InvalidArgument(f"the bytes are no request of {method}") from None
+
+    async def _until_there(self, groups: Collection[GroupId], timeout_ms: int) -> None:
+        """Wait until this node has a replica of each of these groups, but no longer than half of `timeout_ms`. For a
+        group that begins anew, this node makes the replica once it has learned from the metadata that it is to have
+        it."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_ms / 2000):
+                while any(self._host.replicas.group(group) is None for group in groups):
+                    await self._controller.change()
+
+    async def _durably(self, step: Callable[[Callable[[], None]], None], timeout_ms: int) -> None:
+        done = asyncio.get_running_loop().create_future()
+        step(lambda: None if done.done() else done.set_result(None))
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                await done
+        except TimeoutError:
+            raise NotReady("the disk has not answered in time: look at the plan again") from None
+
+    # -- disks that come back ----------------------------------------------------------------------------------------
+
+    def refuses(self, peer: PeerInfo) -> bool:
+        """Return whether `peer` speaks for a disk that was given up: its frames are dropped. This node informs the
+        disk's node of that, at most once a second."""
+        disk = ReplicaId(peer.node, peer.store)
+        if not is_given_up(self._controller.image, disk):
+            return False
+        now = self._clock.tick()
+        if now - self._notified.get(disk, -GIVEN_UP_NOTICE_EVERY_MS) >= GIVEN_UP_NOTICE_EVERY_MS:
+            self._notified[disk] = now
+            self._start(self._notify_given_up(disk))
+        return True
+
+    async def _notify_given_up(self, disk: ReplicaId) -> None:
+        request = peer_pb2.GivenUpRequest(disk=to_fields(disk)).SerializeToString()
+        try:
+            await self._forward(disk.node, GIVEN_UP, request, GIVEN_UP_NOTICE_EVERY_MS)
+        except RaftmqError as error:
+            _log.info("a disk that was given up is back, and cannot be told", disk=str(disk), reason=error.message)
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(work)
+        self._notifying.add(task)
+        task.add_done_callback(self._notifying.discard)
+
+    def _heard_given_up(self, disk: ReplicaId) -> None:
+        if disk != self._me or self.trouble:
+            return
+        self.trouble = (
+            "this node's disk was given up when the others recovered without it. Stop it; with an empty data directory "
+            f"it can come back: 'raftmq cluster repair-node {disk.node}'"
+        )
+        _log.error("this disk was given up: no replica here takes part any more", disk=str(disk))
+        for group in self._host.replicas.groups.values():
+            group.halt("this disk was given up")

@@ -1,0 +1,227 @@
+"""Deletes topics that nobody has read for as long as their setting `unused_ms` says.
+
+Each node knows when a topic was last used *there*, in its memory. When a topic's time may be over, the controller's
+leader asks all nodes, and deletes the topic only if each of them says that it is. Otherwise it asks again when the time
+could be over next. Nothing is written or sent for a use, and nothing is done at all while no topic has the setting.
+
+Whatever may hide a use counts as one, so that a topic is never deleted sooner than it should be:
+
+- a node starts, or learns of the setting;
+- a partition of the topic, or the controller, has another leader, or none;
+- a node does not answer. Once it is fenced, it counts as having been used when it was last heard.
+
+A reader that comes between the answers and the deletion came too late, as does one that comes after it. A `touch` does
+not: it is made by the controller's leader, in turn with its decisions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+
+import structlog
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, Term
+from raftmq.core.metadata.events import Event, TopicDeleted
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.maps import differences
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.errors import InvalidArgument, RaftmqError
+from raftmq.node.controller.controller import Controller
+from raftmq.node.interfaces import Forward
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.replica import Replica
+
+_log = structlog.get_logger(__name__)
+
+UNUSED_FOR = "raftmq.controller/UnusedFor"
+"""Takes topic ids, and answers with milliseconds for each: numbers of eight bytes."""
+LEAST_MS = 500
+"""No topic is deleted sooner, whatever its setting says: a reader takes a moment from one call to the next."""
+PAUSE_MS = 100
+"""At least between two looks."""
+WITHIN_MS = 1_000
+"""For the nodes' answers, and again for the deletion."""
+AT_ONCE = 200
+"""Topics that are asked about, and deleted, together."""
+
+
+def _now_ms() -> int:
+    return int(asyncio.get_running_loop().time() * 1000)
+
+
+class Readers:
+    """Who reads which topic through this node, by the topic's name."""
+
+    def __init__(self) -> None:
+        self.present = Counter[str]()
+        """Calls and streams that are under way."""
+        self.last_ms: dict[str, int] = {}
+        """When each topic that has the setting was used last, by the event loop's clock."""
+
+    def came(self, topic: str) -> None:
+        self.present[topic] += 1
+
+    def went(self, topic: str) -> None:
+        self.present[topic] -= 1
+        if not self.present[topic]:
+            del self.present[topic]
+        self.used(topic)
+
+    def used(self, topic: str) -> None:
+        if topic in self.last_ms:
+            self.last_ms[topic] = _now_ms()
+
+
+class UnusedTopics:
+    """Both ends: ``handle`` answers what ``run`` asks. ``follow`` and ``progressed`` must be told of all changes."""
+
+    def __init__(self, controller: Controller, host: LocalPartitions, forward: Forward, readers: Readers) -> None:
+        self._controller = controller
+        self._host = host
+        self._forward = forward
+        self._readers = readers
+        self._partitions: dict[GroupId, str] = {}
+        """Of the topics that have the setting."""
+        self._leaders: dict[GroupId, tuple[NodeId, Term] | None] = {}
+        """Of these partitions, and of the controller, when they were last looked at."""
+        self._leased: set[GroupId] = set()
+        self._anew_ms = 0
+        """When the controller last had another leader."""
+        self._not_before_ms: dict[str, int] = {}
+        """What the answers of other nodes have shown."""
+        self._news = asyncio.Event()
+
+    # -- what happens here -------------------------------------------------------------------------------------------
+
+    def follow(self, before: MetadataImage, image: MetadataImage) -> None:
+        changed = differences(before.topics, image.topics)
+        for old, _ in changed:
+            if old is not None and old.settings.unused_ms:
+                del self._readers.last_ms[old.name]
+                self._not_before_ms.pop(old.name, None)
+                for partition in old.partitions:
+                    del self._partitions[partition.group]
+                    self._leaders.pop(partition.group, None)
+                    self._leased.discard(partition.group)
+        for _, new in changed:
+            if new is not None and new.settings.unused_ms:
+                self._readers.last_ms[new.name] = _now_ms()
+                self._partitions.update((partition.group, new.name) for partition in new.partitions)
+                self._leased.update(filter(self._has_leases, (partition.group for partition in new.partitions)))
+                self._news.set()
+
+    def progressed(self, group: Replica) -> None:
+        """A replica on this node has applied something, or has another leader."""
+        if group.id == CONTROLLER_GROUP:
+            if self._has_new_leader(group.id):
+                self._anew_ms = _now_ms()
+                self._news.set()
+        elif group.id in self._partitions:
+            if self._has_new_leader(group.id) or group.id in self._leased:
+                self._readers.used(self._partitions[group.id])
+            (self._leased.add if self._has_leases(group.id) else self._leased.discard)(group.id)
+
+    def _has_new_leader(self, group_id: GroupId) -> bool:
+        before, self._leaders[group_id] = self._leaders.get(group_id), self._host.leader_of(group_id)
+        return before != self._leaders[group_id]
+
+    def _has_leases(self, group_id: GroupId) -> bool:
+        group = self._host.replicas.group(group_id)
+        if group is None or not isinstance(group.machine, PartitionMachine):
+            return False
+        return any(queue.leases.outstanding for queue in group.machine.queues.groups.values())
+
+    def _unused_for(self, topic: TopicRecord | None) -> int:
+        """For how many milliseconds this node knows of no use of `topic`."""
+        if topic is None or topic.name not in self._readers.last_ms or topic.name in self._readers.present:
+            return 0
+        groups = [partition.group for partition in topic.partitions]
+        if any(group in self._leased or self._host.leader_of(group) is None for group in groups):
+            return 0
+        return _now_ms() - max(self._readers.last_ms[topic.name], self._anew_ms)
+
+    def handle(self, request: bytes) -> bytes:
+        """Answer the controller's leader. Raises InvalidArgument."""
+        if len(request) % 8:
+            raise InvalidArgument(f"the bytes are no request of {UNUSED_FOR}")
+        image = self._controller.image
+        return _packed([self._unused_for(image.topic_by_id(topic_id)) for topic_id in _unpacked(request)])
+
+    # -- as the controller's leader ----------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Until cancelled."""
+        while True:
+            self._news.clear()
+            due = self._due() if self._host.leads(CONTROLLER_GROUP) else []
+            over = [topic for at_ms, topic in due if at_ms <= _now_ms()][:AT_ONCE]
+            if over:
+                try:
+                    await self._delete_unused(over)
+                except RaftmqError as error:
+                    _log.info("unused topics stay for now", reason=error.reason, detail=error.message)
+                    await asyncio.sleep(WITHIN_MS / 1000)
+            else:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(min((at_ms / 1000 for at_ms, _ in due), default=None)):
+                        await self._news.wait()
+            await asyncio.sleep(PAUSE_MS / 1000)
+
+    def _due(self) -> list[tuple[int, TopicRecord]]:
+        """The topics that have the setting, and when the time of each can be over at the earliest."""
+        topics = self._controller.image.topics
+        return [
+            (max(max(last_ms, self._anew_ms) + _span_ms(topic), self._not_before_ms.get(name, 0)), topic)
+            for name, last_ms in self._readers.last_ms.items()
+            if (topic := topics.get(name)) is not None and topic.settings.unused_ms
+        ]
+
+    async def _delete_unused(self, topics: Sequence[TopicRecord]) -> None:
+        """Those of `topics` that no node knows a use of. Raises RaftmqError."""
+        nodes, asked_ms = sorted(self._controller.image.nodes.values(), key=lambda node: node.id), _now_ms()
+        request = _packed([topic.topic_id for topic in topics])
+        there = [node.id.node for node in nodes if not node.fenced]
+        answers = await asyncio.gather(*(self._ask(node, request) for node in there))
+        away_ms = [self._controller.node_silence_ms(node.id.node) for node in nodes if node.fenced]
+        unused: list[TopicRecord] = []
+        for topic, *for_ms in zip(topics, *answers, strict=True):
+            leaders = (self._host.leader_of(partition.group) for partition in topic.partitions)
+            is_led = all(leader is not None and leader[0] in there for leader in leaders)
+            left_ms = _span_ms(topic) - (min(for_ms + away_ms) if is_led else 0)
+            if left_ms <= 0:
+                unused.append(topic)
+            elif topic.name in self._readers.last_ms:
+                self._not_before_ms[topic.name] = asked_ms + left_ms
+
+        deleted: list[TopicRecord] = []
+
+        def delete(image: MetadataImage) -> list[Event]:
+            unchanged = (topic for topic in unused if image.topics.get(topic.name) is topic)
+            deleted[:] = [topic for topic in unchanged if self._unused_for(topic) >= _span_ms(topic)]
+            return [TopicDeleted(topic.topic_id) for topic in deleted]
+
+        if unused:
+            await self._controller.decide(delete, WITHIN_MS)
+        for topic in deleted:
+            _log.info("deleted a topic that was not used", topic=topic.name, unused_ms=topic.settings.unused_ms)
+
+    async def _ask(self, node: NodeId, request: bytes) -> Sequence[int]:
+        if node == self._controller.node_id:
+            return _unpacked(self.handle(request))
+        return _unpacked(await self._forward(node, UNUSED_FOR, request, WITHIN_MS))
+
+
+def _span_ms(topic: TopicRecord) -> int:
+    return max(topic.settings.unused_ms, LEAST_MS)
+
+
+def _packed(numbers: Sequence[int]) -> bytes:
+    return struct.pack(f">{len(numbers)}Q", *numbers)
+
+
+def _unpacked(data: bytes) -> Sequence[int]:
+    return struct.unpack(f">{len(data) // 8}Q", data)

@@ -1,0 +1,113 @@
+"""Changes on their way into the log of an internal topic: one entry for all that comes in a pass of the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Generic, TypeVar, cast
+
+from raftmq.common.ids import GroupId
+from raftmq.errors import DeadlineExceeded, NoLeader, NotLeader, Outcome, RaftmqError
+from raftmq.node.interfaces import Clock
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.replica import Replica
+
+COMMAND_TIMEOUT_MS = 10_000
+ENTRY_BYTES_MAX = 1024 * 1024
+"""A change may be so large by itself; more of them share an entry up to this."""
+
+
+ChangeT = TypeVar("ChangeT")
+ResultT = TypeVar("ResultT")
+Encode = Callable[[Sequence[tuple[str, ChangeT]]], tuple[int, bytes]]
+"""Changes, each with the name of what it changes -> version and body of their command."""
+
+
+@dataclass(slots=True)
+class _Waiting(Generic[ChangeT, ResultT]):
+    name: str
+    change: ChangeT
+    size: int
+    answer: asyncio.Future[ResultT]
+
+
+class Proposals(Generic[ChangeT, ResultT]):
+    """``change`` for those who wait for its result."""
+
+    def __init__(self, host: LocalPartitions, clock: Clock, encode: Encode[ChangeT]) -> None:
+        self._host = host
+        self._clock = clock
+        self._encode = encode
+        self._waiting: dict[GroupId, list[_Waiting[ChangeT, ResultT]]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self.entries = 0
+        """Proposed so far, and the changes in them."""
+        self.changes = 0
+
+    def led(self, at: GroupId) -> Replica:
+        """Raises NotLeader, or NoLeader while the new leader has not applied its first entry."""
+        group = self._host.replicas.group(at)
+        if group is None or not group.is_leader:
+            raise NotLeader("this node does not coordinate the group")
+        if not group.can_serve():
+            raise NoLeader("the new coordinator has not committed its first entry yet: try again")
+        return group
+
+    async def change(self, at: GroupId, name: str, change: ChangeT, timeout_ms: int) -> ResultT:
+        """Replicate a change of `name`. Returns what the state machine answers.
+
+        Raises what the change is refused with, NotLeader, NoLeader, and DeadlineExceeded or LeadershipLost whose
+        outcome is not known.
+        """
+        self.led(at)
+        loop = asyncio.get_running_loop()
+        size = len(self._encode([(name, change)])[1])
+        waiting = _Waiting[ChangeT, ResultT](name, change, size, loop.create_future())
+        queue = self._waiting.setdefault(at, [])
+        if not queue:
+            loop.call_soon(self._propose, at)
+        queue.append(waiting)
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                result = await waiting.answer
+        except TimeoutError:
+            raise DeadlineExceeded("the change was not committed in time", outcome=Outcome.UNKNOWN) from None
+        if isinstance(result, RaftmqError):
+            raise result
+        return result
+
+    def _propose(self, at: GroupId) -> None:
+        """In the order in which they came: tasks begin in the order in which they are made, and propose at once."""
+        part: list[_Waiting[ChangeT, ResultT]] = []
+        size = 0
+        for waiting in self._waiting.pop(at):
+            if part and size + waiting.size > ENTRY_BYTES_MAX:
+                self._start(at, part)
+                part, size = [], 0
+            part.append(waiting)
+            size += waiting.size
+        self._start(at, part)
+
+    def _start(self, at: GroupId, part: list[_Waiting[ChangeT, ResultT]]) -> None:
+        task = asyncio.create_task(self._commit(at, part), name=f"changes-{at}")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _commit(self, at: GroupId, part: list[_Waiting[ChangeT, ResultT]]) -> None:
+        try:
+            group = self.led(at)
+            stamp = group.stamp(self._clock.tick(), self._clock.wall_ms())
+            version, body = self._encode([(waiting.name, waiting.change) for waiting in part])
+            self.entries += 1
+            self.changes += len(part)
+            answer = await self._host.command(at, Proposal(version, 0, body, stamp=stamp), COMMAND_TIMEOUT_MS)
+        except RaftmqError as error:
+            for waiting in part:
+                if not waiting.answer.done():
+                    waiting.answer.set_exception(error.copy())
+            return
+        for waiting, result in zip(part, cast("list[ResultT]", answer), strict=True):
+            if not waiting.answer.done():
+                waiting.answer.set_result(result)

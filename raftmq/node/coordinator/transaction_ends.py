@@ -1,0 +1,175 @@
+"""Tells the parts of a transaction that it has ended: partitions, and the coordinators of consumer groups.
+
+    tell ──> one message to each node for all ends of one pass of the loop ──> its leaders append, or know already
+
+Both ends. A part is told until it knows, whatever becomes of its leader meanwhile. One that is deleted needs to know
+nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+
+from google.protobuf.message import DecodeError
+
+from raftmq.common.ids import GroupId, NodeId, ProducerId, Term
+from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.metadata import features
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.topics import GROUPS_TOPIC
+from raftmq.core.records.batch import partition_for_key
+from raftmq.core.transactions.transaction import End
+from raftmq.errors import InvalidArgument, NotLeader, RaftmqError
+from raftmq.internal.v1 import transactions_pb2
+from raftmq.node.coordinator.coordinator import Coordinator
+from raftmq.node.coordinator.positions import Metadata
+from raftmq.node.interfaces import Forward
+from raftmq.node.replica.leader.transactions import TransactionEnd
+from raftmq.node.replica.local_partitions import LocalPartitions
+
+END_TRANSACTIONS = "raftmq.coordinator/EndTransactions"
+WITHIN_MS = 5_000
+"""That one message may take."""
+PAUSE_MIN_S, PAUSE_MAX_S = 0.01, 1.0
+"""Before a part is told again; longer each time."""
+AT_ONCE = 1_000
+"""Ends in one message."""
+
+Find = Callable[[], GroupId | None]
+"""The Raft group of a part, as of now; None: there is no such part any more. Raises LookupError while this node does
+not know of it, or of its topic."""
+
+
+class TransactionEnds:
+    """`groups` coordinates consumer groups on this node."""
+
+    def __init__(self, host: LocalPartitions, groups: Coordinator, forward: Forward, metadata: Metadata) -> None:
+        self._host = host
+        self._groups = groups
+        self._forward = forward
+        self._metadata = metadata
+        self._waiting: dict[NodeId, list[tuple[transactions_pb2.TransactionEnd, asyncio.Future[str]]]] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._topics: tuple[MetadataImage | None, dict[int, TopicRecord]] = None, {}
+
+    def may_be_numbered(self) -> bool:
+        """Whether all nodes understand ends that have a number, as far as this one knows."""
+        return self._metadata.image.cluster_version >= features.NUMBERED_ENDS
+
+    async def tell(
+        self, end: End, coordinator: Term, partitions: Iterable[TopicPartition], groups: Iterable[str]
+    ) -> None:
+        """Return when all parts know of `end`. Cancelled, it may have told some of them."""
+
+        def message(names: Sequence[str] = ()) -> transactions_pb2.TransactionEnd:
+            return transactions_pb2.TransactionEnd(
+                producer_id=end.producer_id, producer_epoch=end.epoch_after, commit=end.commit, groups=names,
+                coordinator_epoch=coordinator, is_new_epoch=end.epoch_after > end.epoch, number=end.number,
+            )  # fmt: skip
+
+        telling = [self._tell(message(), partial(self._partition, key)) for key in sorted(partitions)]
+        telling += [self._tell(message([name]), partial(self._coordinator_of, name)) for name in sorted(groups)]
+        await asyncio.gather(*telling)
+
+    async def _tell(self, message: transactions_pb2.TransactionEnd, find: Find) -> None:
+        pause_s = PAUSE_MIN_S
+        while await self._try(message, find):
+            await asyncio.sleep(pause_s)
+            pause_s = min(2 * pause_s, PAUSE_MAX_S)
+
+    async def _try(self, message: transactions_pb2.TransactionEnd, find: Find) -> str:
+        """Empty: the part knows, or is gone; else why not."""
+        try:
+            at = find()
+        except LookupError:
+            return "this node has yet to hear of it"
+        if at is None:
+            return ""
+        leader = self._host.leader_of(at)
+        if leader is None:
+            return "no leader is known"
+        message.raft_group = at
+        return await self._send(leader[0], message)
+
+    # -- where the parts are ---------------------------------------------------------------------------------------
+
+    def _partition(self, key: TopicPartition) -> GroupId | None:
+        image = self._metadata.image
+        if self._topics[0] is not image:
+            self._topics = image, {topic.topic_id: topic for topic in image.topics.values()}
+        topic = self._topics[1].get(key.topic_id)
+        if topic is not None:
+            return topic.partitions[key.partition].group
+        if image.has_heard_of(key.topic_id) and self._metadata.is_current():
+            return None  # deleted
+        raise KeyError(key)
+
+    def _coordinator_of(self, name: str) -> GroupId:
+        topic = self._metadata.image.topics[GROUPS_TOPIC]
+        return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
+
+    # -- messages --------------------------------------------------------------------------------------------------
+
+    async def _send(self, node: NodeId, message: transactions_pb2.TransactionEnd) -> str:
+        """Empty: done; else why not."""
+        if node == self._host.replicas.me.node:
+            return await self._end(message, WITHIN_MS)
+        answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        waiting = self._waiting.setdefault(node, [])
+        if not waiting:
+            asyncio.get_running_loop().call_soon(self._flush, node)
+        waiting.append((message, answer))
+        return await answer
+
+    def _flush(self, node: NodeId) -> None:
+        waiting = self._waiting.pop(node)
+        for first in range(0, len(waiting), AT_ONCE):
+            task = asyncio.create_task(self._ask(node, waiting[first : first + AT_ONCE]), name="end-transactions")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _ask(
+        self, node: NodeId, waiting: Sequence[tuple[transactions_pb2.TransactionEnd, asyncio.Future[str]]]
+    ) -> None:
+        request = transactions_pb2.EndTransactionsRequest(ends=[message for message, _ in waiting])
+        try:
+            answer = await self._forward(node, END_TRANSACTIONS, request.SerializeToString(), WITHIN_MS)
+            failures = list(transactions_pb2.EndTransactionsResponse.FromString(answer).failures)
+        except RaftmqError as error:
+            failures = [error.reason] * len(waiting)
+        for (_, told), failure in zip(waiting, failures, strict=True):
+            if not told.done():
+                told.set_result(failure)
+
+    # -- the other end ---------------------------------------------------------------------------------------------
+
+    async def handle(self, request: bytes, timeout_ms: int) -> bytes:
+        """Answer the coordinator of transactions that have parts here. Raises InvalidArgument."""
+        try:
+            ends = transactions_pb2.EndTransactionsRequest.FromString(request).ends
+        except DecodeError:
+            raise InvalidArgument(f"the bytes are no request of {END_TRANSACTIONS}") from None
+        failures = await asyncio.gather(*(self._end(end, timeout_ms) for end in ends))
+        return transactions_pb2.EndTransactionsResponse(failures=failures).SerializeToString()
+
+    async def _end(self, message: transactions_pb2.TransactionEnd, timeout_ms: int) -> str:
+        """Empty: done; else why not."""
+        at = GroupId(message.raft_group)
+        end = TransactionEnd(
+            ProducerId(message.producer_id), message.producer_epoch, message.commit, message.coordinator_epoch,
+            message.is_new_epoch, message.number,
+        )  # fmt: skip
+        try:
+            group = self._host.replicas.group(at)
+            if group is None:
+                raise NotLeader("this node does not lead the partition")
+            if isinstance(group.machine, GroupsMachine):
+                await self._groups.end_transaction(at, message.groups, end, timeout_ms)
+            else:
+                await self._host.end_transaction(at, end, timeout_ms)
+        except RaftmqError as error:
+            return error.reason
+        return ""

@@ -1,0 +1,318 @@
+"""Coordinates the transactions whose Raft group this node leads: takes ids over, enlists parts, decides, and sees to it
+that every part hears of the end.
+
+    begin, enlist, end ──> Proposals ──> log ──applied──> answer
+                                            └─ decided ──> TransactionEnds.tell each part, again and again ──> Finish
+
+An end is answered once it is decided. The next transaction of the same user begins when all parts know of the last
+end; that is what its first ``enlist`` waits for. After a failover the new leader finds in its state what is open, and
+what has been decided and not finished, and goes on from there: a part that hears of an end twice has nothing to do.
+
+Time limits go by the log tick, which stands still without a leader: so no transaction is aborted because there was
+nobody to commit it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+import structlog
+
+from raftmq.common.auth.producer_ids import NUMBER_BITS
+from raftmq.common.ids import GroupId, ProducerId, Tick
+from raftmq.common.timers import next_turn
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.transactions import commands
+from raftmq.core.transactions.commands import Change
+from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.transaction import EPOCH_MAX, End, State, Transaction, expect_user
+from raftmq.errors import NotReady, RaftmqError, UnknownTransaction
+from raftmq.node.coordinator.proposals import COMMAND_TIMEOUT_MS, Proposals
+from raftmq.node.coordinator.transaction_ends import TransactionEnds
+from raftmq.node.interfaces import Clock
+from raftmq.node.replica.local_partitions import LocalPartitions
+
+_log = structlog.get_logger(__name__)
+
+INTERVAL_S = 0.2
+"""How often open transactions are looked at, while there are any."""
+FORGOTTEN_MS = 7 * 24 * 3_600_000
+"""Log time after which an id that nobody uses is forgotten."""
+FORGET_LOOK_MS = 60_000
+
+NewId = Callable[[], Awaitable[ProducerId]]
+"""A producer id that nobody has had."""
+
+
+def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
+    command = commands.Changes(tuple(changes))
+    return commands.version_of(command), commands.encode(command)
+
+
+@dataclass(slots=True, eq=False)
+class _Telling:
+    """The parts of a transaction are being told its end."""
+
+    end: End
+    is_over: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set once all parts know, or this node can do no more about it."""
+    task: asyncio.Task[None] | None = None
+
+
+class TransactionCoordinator:
+    """One per node; it acts for the ids that the node coordinates. ``run`` until cancelled.
+
+    Every call raises NotLeader, NoLeader, and DeadlineExceeded or LeadershipLost whose outcome is not known."""
+
+    def __init__(self, host: LocalPartitions, ends: TransactionEnds, new_id: NewId, clock: Clock) -> None:
+        """`new_id`: without the mark of an owner."""
+        self._host = host
+        self._ends = ends
+        self._new_id = new_id
+        self._clock = clock
+        self._proposals = Proposals[Change, Transaction | None](host, clock, _encode)
+        self._telling: dict[tuple[GroupId, str], _Telling] = {}
+        self._next_forget: dict[GroupId, Tick] = {}
+        self._tending: dict[GroupId, asyncio.Task[None]] = {}
+
+    def machine(self, at: GroupId) -> TransactionsMachine:
+        """The transactions that the Raft group `at` coordinates, as applied."""
+        machine = self._proposals.led(at).machine
+        assert isinstance(machine, TransactionsMachine), f"group {at} coordinates no transactions"
+        return machine
+
+    async def confirmed(self, at: GroupId, timeout_ms: int) -> TransactionsMachine:
+        """The same, with everything that was answered before the call, by whatever node."""
+        await self._host.barrier(at, timeout_ms)
+        return self.machine(at)
+
+    def log_tick(self, at: GroupId) -> int:
+        """The log tick of this moment."""
+        return self._proposals.led(at).stamp(self._clock.tick(), self._clock.wall_ms())[0]
+
+    # -- calls -----------------------------------------------------------------------------------------------------
+
+    async def begin(
+        self, at: GroupId, name: str, expected: tuple[int, int] | None, limit_ms: int, new_id: NewId, timeout_ms: int
+    ) -> Transaction:
+        """Take an id over. What is open under it is aborted first. `limit_ms`: of its transactions; `new_id`: of this
+        user. Raises FencedProducer, PreconditionFailed, and NotReady where the abort takes too long."""
+        known = self.machine(at).transactions.get(name)
+        if known is not None and known.state is State.OPEN and (expected is None or known.is_of(*expected)):
+            await self._change(at, name, commands.Abort(await self._spare(known), *(expected or ())), timeout_ms)
+        await self._until_told(at, name, timeout_ms)
+        spare = await new_id() if known is None else await self._spare(known)
+        producer_id, epoch = expected or (0, 0)
+        taken = await self._change(at, name, commands.TakeOver(limit_ms, spare, producer_id, epoch), timeout_ms)
+        assert taken is not None, "an id that was just taken over is there"
+        return taken
+
+    async def enlist(
+        self,
+        at: GroupId,
+        name: str,
+        producer: tuple[int, int],
+        partitions: Sequence[TopicPartition],
+        groups: Sequence[str],
+        timeout_ms: int,
+    ) -> None:
+        """These parts belong to the open transaction, or begin it. Raises FencedProducer, NotReady."""
+        known = await self._known(at, name, timeout_ms)
+        if not known.is_of(*producer):
+            # One that was deposed without knowing it may not have heard of the present user.
+            expect_user(await self._confirmed(at, name, timeout_ms), *producer)
+        await self._until_told(at, name, timeout_ms)
+        if not _has(await self._known(at, name, timeout_ms), producer, partitions, groups):
+            change = commands.Enlist(*producer, tuple(partitions), tuple(groups))
+            await self._change(at, name, change, timeout_ms)
+
+    async def expect_enlisted(
+        self,
+        at: GroupId,
+        name: str,
+        producer: tuple[int, int],
+        partitions: Sequence[TopicPartition],
+        groups: Sequence[str],
+        timeout_ms: int,
+    ) -> None:
+        """Raises FencedProducer or NotReady unless these parts belong to the open transaction. A quorum confirms it: of
+        transactions that keep their epoch, nothing else tells that one is over."""
+        known = await self._confirmed(at, name, timeout_ms)
+        expect_user(known, *producer)
+        if not _has(known, producer, partitions, groups):
+            raise NotReady(
+                "this does not belong to the open transaction: it has ended, or never did", field="transaction"
+            )
+
+    async def end(
+        self,
+        at: GroupId,
+        name: str,
+        producer: tuple[int, int],
+        timeout_ms: int,
+        *,
+        commit: bool,
+        keep_epoch: bool,
+    ) -> Transaction:
+        """Commit, or abort. Raises FencedProducer, TransactionAborted, PreconditionFailed, and NotReady where the
+        transaction before takes too long to end."""
+        known = await self._known(at, name, timeout_ms)
+        if known.ended is not None and known.is_of(*producer) and not known.ended.is_of(*producer):
+            await self._until_told(at, name, timeout_ms)
+        spare = ProducerId(0) if keep_epoch else await self._spare(await self._known(at, name, timeout_ms))
+        change = commands.End(*producer, commit, spare, keep_epoch, keep_epoch and self._ends.may_be_numbered())
+        ended = await self._change(at, name, change, timeout_ms)
+        assert ended is not None, "an id whose transaction ends is there"
+        return ended
+
+    async def abort(self, at: GroupId, name: str, timeout_ms: int) -> bool:
+        """Abort whatever is open, and fence its user. Returns whether there was anything."""
+        known = await self._confirmed(at, name, timeout_ms)
+        if known.state is not State.OPEN:
+            return False
+        change = commands.Abort(await self._spare(known), known.producer_id, known.epoch)
+        await self._change(at, name, change, timeout_ms)
+        return True
+
+    async def _known(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
+        """As this node has applied it. Raises UnknownTransaction, if a quorum says so."""
+        return self.machine(at).transactions.get(name) or await self._confirmed(at, name, timeout_ms)
+
+    async def _confirmed(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
+        """As a quorum confirms it. Raises UnknownTransaction."""
+        known = (await self.confirmed(at, timeout_ms)).transactions.get(name)
+        if known is None:
+            raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
+        return known
+
+    async def _spare(self, known: Transaction) -> ProducerId:
+        """A producer id of the same owner, where the epochs of the present one run out; else 0."""
+        if known.epoch + 3 < EPOCH_MAX:
+            return ProducerId(0)
+        return ProducerId(known.producer_id >> NUMBER_BITS << NUMBER_BITS | await self._new_id())
+
+    async def _change(self, at: GroupId, name: str, change: Change, timeout_ms: int) -> Transaction | None:
+        after = await self._proposals.change(at, name, change, timeout_ms)
+        if after is not None and after.state.is_ending:
+            self._tell(at, name, after)
+        return after
+
+    # -- ends ------------------------------------------------------------------------------------------------------
+
+    async def _until_told(self, at: GroupId, name: str, timeout_ms: int) -> None:
+        """Wait until all parts know of the last end. Raises NotReady where that takes longer."""
+        known = self.machine(at).transactions.get(name)
+        if known is None or not known.state.is_ending:
+            return
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                await self._tell(at, name, known).is_over.wait()
+        except TimeoutError:
+            raise NotReady("the transaction before has yet to end everywhere", retry_after_ms=100) from None
+
+    def _tell(self, at: GroupId, name: str, known: Transaction) -> _Telling:
+        """Begin to tell the parts of `known`, unless that is being done."""
+        assert known.ended is not None, "what is ending has an end"
+        telling = self._telling.get((at, name))
+        if telling is None or telling.end != known.ended:
+            telling = self._telling[at, name] = _Telling(known.ended)
+            telling.task = asyncio.create_task(self._tell_all(at, name, known, telling), name=f"end-transaction-{at}")
+        return telling
+
+    async def _tell_all(self, at: GroupId, name: str, known: Transaction, telling: _Telling) -> None:
+        last = telling.end
+        try:
+            await self._ends.tell(last, self._proposals.led(at).node.term, known.partitions, known.groups)
+            # Whoever waits goes on in the same pass of the loop or later, and stands behind this in the log.
+            telling.is_over.set()
+            await self._proposals.change(
+                at, name, commands.Finish(last.producer_id, last.epoch, last.number), COMMAND_TIMEOUT_MS
+            )  # fmt: skip
+        except RaftmqError as error:  # another node goes on, or this one does so at its next look
+            _log.info("the end of a transaction waits", transaction=name, reason=error.reason)
+        finally:
+            if self._telling.get((at, name)) is telling:
+                del self._telling[at, name]
+            telling.is_over.set()
+
+    def open_ms(self) -> list[int]:
+        """For how long each transaction is open whose Raft group this node leads."""
+        found: list[int] = []
+        for at, group in self._host.replicas.coordinated.items():
+            machine = group.machine
+            if isinstance(machine, TransactionsMachine) and machine.unsettled:
+                unsettled, log_tick = map(machine.transactions.__getitem__, machine.unsettled), self.log_tick(at)
+                found += [log_tick - known.started_tick for known in unsettled if known.state is State.OPEN]
+        return found
+
+    # -- upkeep ----------------------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        try:
+            while True:
+                await next_turn(INTERVAL_S)
+                self.look()
+                if not self._tending:
+                    await self._host.until_coordinating(TransactionsMachine)
+        finally:
+            for task in (*self._tending.values(), *(telling.task for telling in self._telling.values())):
+                if task is not None:
+                    task.cancel()
+
+    def look(self) -> None:
+        """Once: abort what is open for too long, go on with ends, forget ids that nobody uses.
+
+        Each Raft group is tended by itself: one that has no quorum holds up none of the others."""
+        for at, task in list(self._tending.items()):
+            if task.done():
+                del self._tending[at]
+                task.result()
+        for at, group in sorted(self._host.replicas.coordinated.items()):
+            machine = group.machine
+            if not isinstance(machine, TransactionsMachine) or not group.can_serve() or at in self._tending:
+                continue
+            if due := self._due(at, machine):
+                self._tending[at] = asyncio.create_task(self._tend(at, due), name=f"tend-transactions-{at}")
+
+    def _due(self, at: GroupId, machine: TransactionsMachine) -> list[tuple[str, Awaitable[object]]]:
+        due: list[tuple[str, Awaitable[object]]] = []
+        log_tick = self.log_tick(at) if machine.unsettled else 0
+        for name in list(machine.unsettled):
+            known = machine.transactions[name]
+            if known.state.is_ending:
+                self._tell(at, name, known)
+            elif known.is_overdue(log_tick):
+                _log.warning("transaction aborted", transaction=name, open_ms=log_tick - known.started_tick)
+                due.append((name, self.abort(at, name, COMMAND_TIMEOUT_MS)))
+        if machine.transactions and self._clock.tick() >= self._next_forget.get(at, Tick(0)):
+            self._next_forget[at] = Tick(self._clock.tick() + FORGET_LOOK_MS)
+            before = self.log_tick(at) - FORGOTTEN_MS
+            due += [
+                (name, self._change(at, name, commands.Forget(before), COMMAND_TIMEOUT_MS))
+                for name, known in machine.transactions.items()
+                if known.used_tick <= before and name not in machine.unsettled
+            ]
+        return due
+
+    async def _tend(self, at: GroupId, due: list[tuple[str, Awaitable[object]]]) -> None:
+        """What fails is due again at the next look."""
+        answers = await asyncio.gather(*(doing for _, doing in due), return_exceptions=True)
+        for (name, _), answer in zip(due, answers, strict=True):
+            if isinstance(answer, RaftmqError):
+                _log.info("a transaction waits for its coordinator", group=at, transaction=name, reason=answer.reason)
+            elif isinstance(answer, BaseException):
+                raise answer
+
+
+def _has(
+    known: Transaction, producer: tuple[int, int], partitions: Iterable[TopicPartition], groups: Iterable[str]
+) -> bool:
+    """All of this belongs to the open transaction already."""
+    return (
+        known.state is State.OPEN
+        and known.is_of(*producer)
+        and known.partitions.issuperset(partitions)
+        and known.groups.issuperset(groups)
+    )

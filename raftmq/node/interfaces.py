@@ -1,0 +1,479 @@
+"""Protocols for everything outside the process that a node needs: disk, network and clocks.
+
+What they promise is a conformance test suite, which both implementations of a store must pass.
+
+``Store``      the node's disk. Writes are ordered; a write is durable only after ``sync`` has returned.
+``Transport``  sends frames to other nodes. It may lose, delay, reorder and duplicate frames; it never blocks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from enum import IntEnum
+from typing import Protocol
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import BootCount, Generation, GroupId, LogIndex, NodeId, Offset, StoreId, Term, Tick
+from raftmq.core.raft.messages import Message
+from raftmq.core.raft.types import HardState, Membership, SnapshotMeta
+from raftmq.core.records.entry import CHAIN_START, LogEntry
+from raftmq.core.records.state import StateKind as StateKind
+from raftmq.core.records.state import TopicKind
+
+
+class StorageError(Exception):
+    """A write, sync or read failed: the node must stop (fail-stop), and must not retry."""
+
+
+class StorageExhausted(Exception):
+    """The store has run out of disk space, inodes, a quota, open files or memory. If a write or sync raises this, the
+    process must stop, as after a StorageError. But no data is damaged, and a new process may continue."""
+
+
+class StorageStalled(Exception):
+    """The write would have had to wait. No part of the batch was applied: the caller builds the batch again after
+    ``pause_s`` seconds."""
+
+    def __init__(self, reason: str, pause_s: float = 0.005) -> None:
+        super().__init__(reason)
+        self.pause_s = pause_s
+
+
+class StorageRefused(Exception):
+    """The data directory must not be opened: it is locked, belongs to another node, or has another format. The text
+    says what to do."""
+
+
+@frozen
+class Anchor:
+    """Describes the last entry before a log's first entry, which may have been removed."""
+
+    term: Term = Term(0)
+    chain: bytes = CHAIN_START
+    offset: Offset = Offset(0)
+    log_tick: int = 0
+    wall_ms: int = 0
+
+
+@frozen
+class ReplicaRow:
+    """The row of a replica in the ``raft`` family. A node reads it before it reads the replica's log."""
+
+    group: GroupId
+    generation: Generation
+    hard_state: HardState
+    memberships: tuple[tuple[LogIndex, Membership], ...]
+    commit_index: LogIndex = LogIndex(0)
+    raft_start: LogIndex = LogIndex(1)
+    anchor: Anchor = Anchor()
+    log_start_offset: Offset = Offset(0)
+    suspect: bool = False
+    installing: Generation | None = None
+    """The generation to which a snapshot is being written, which will replace `generation`. A new process cannot
+    continue the snapshot, and drops this generation at its start."""
+    damaged: Generation | None = None
+    """The replica's former generation, which was found damaged; the replica then started over. It is kept until the
+    replica is no longer suspect, as the replica has all entries again then."""
+    kind: TopicKind = TopicKind.RECORDS
+    """Selects the state machine that the log is applied to."""
+
+
+# -- write operations: a batch is a sequence of operations, applied in order, all or none ------------------------
+
+
+@frozen
+class PutEntries:
+    """Append entries to a replica's log (contiguous), with their payloads and offset rows."""
+
+    generation: Generation
+    entries: tuple[LogEntry, ...]
+
+
+@frozen
+class TruncateFrom:
+    """Remove every entry at or after ``index``, whose first record had ``offset``."""
+
+    generation: Generation
+    index: LogIndex
+    offset: Offset
+
+
+@frozen
+class TrimPoint:
+    """The beginning of a log: the index of its first entry, the offset of its first record, and the wall-clock time
+    stamp of the entry before (0: there was none)."""
+
+    index: LogIndex
+    offset: Offset
+    wall_ms: int
+
+
+@frozen
+class TrimBefore:
+    """Remove every entry before ``end``. ``begin`` is the present beginning of the log: earlier entries were removed
+    before.
+
+    Entries that the same batch writes must be at or after ``end``.
+    """
+
+    generation: Generation
+    begin: TrimPoint
+    end: TrimPoint
+
+
+@frozen
+class PutReplica:
+    row: ReplicaRow
+
+
+@frozen
+class DropReplica:
+    """Remove a replica and all rows of its generation."""
+
+    group: GroupId
+    generation: Generation
+
+
+@frozen
+class PutState:
+    """Derived state; ``value`` None removes the row."""
+
+    generation: Generation
+    kind: StateKind
+    key: bytes
+    value: bytes | None
+
+
+@frozen
+class PutHeld:
+    """Rows of a replica that outlive its log, by key; ``None`` removes the row. What they are: ``records.base``."""
+
+    generation: Generation
+    rows: tuple[tuple[bytes, bytes | None], ...]
+
+
+@frozen
+class PutNode:
+    """A row of the ``node`` family (cluster id, formation)."""
+
+    name: str
+    value: bytes
+
+
+WriteOp = PutEntries | TruncateFrom | TrimBefore | PutReplica | DropReplica | PutState | PutHeld | PutNode
+
+
+@frozen
+class BatchRow:
+    """A batch of records, as `Store.read_batches` returns it."""
+
+    base_offset: Offset
+    count: int
+    index: LogIndex
+    term: Term
+    wall_ms: int
+    header: bytes
+    """Serialised ``raftmq.v1.BatchHeader``."""
+    payload: bytes
+    span: int = 0
+    """How many offsets it stands for, where records were left out between those that it has; 0: as many as `count`."""
+
+    @classmethod
+    def of(cls, entry: LogEntry) -> BatchRow:
+        return cls(entry.base_offset, entry.count, entry.index, entry.term, entry.wall_ms, entry.inline, entry.payload)
+
+    @property
+    def next_offset(self) -> Offset:
+        return Offset(self.base_offset + (self.span or self.count))
+
+
+@frozen
+class LostTail:
+    """Records that this disk once lost synced writes, which may have included rows of replicas. This record is kept for
+    ever, while replicas do not stay suspect for ever.
+
+    A replica of a group up to ``group`` that has no row on this disk may have voted: create it suspect, in ``term``.
+    """
+
+    group: GroupId
+    term: Term
+
+
+@frozen
+class StoreIdentity:
+    """Identifies a disk. ``suspect``: when the store was opened *this* time, synced writes were missing that the tail
+    marker lists."""
+
+    store_id: StoreId
+    boot_count: BootCount
+    suspect: bool
+    lost: LostTail | None = None
+
+
+class Store(Protocol):
+    """One node's disk: every replica's log, hard state and derived state.
+
+    ``write``, ``sync`` and ``close`` are called by one thread at a time; reads may come from other threads at any
+    moment and see what was written, synced or not.
+    """
+
+    @property
+    def identity(self) -> StoreIdentity: ...
+
+    def node_value(self, name: str) -> bytes | None:
+        """A row of the ``node`` family."""
+
+    def replicas(self) -> list[ReplicaRow]:
+        """Every replica on this disk, sorted by group. If the identity is suspect, each row is suspect and has a raised
+        term."""
+
+    def scan_headers(self, generation: Generation, first: LogIndex) -> Iterator[LogEntry]:
+        """Yield log entries from `first` on, with empty payloads. Checks that they are contiguous, that their CRCs are
+        right and that the hash chain is unbroken."""
+
+    def read_entries(self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
+        """Return the entries `first` to `last` with payloads, checked. If they exceed `max_bytes`, return fewer
+        entries, but at least one. Raises StorageError, also where one of them is missing."""
+
+    def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
+        """Return batches from the batch that contains `offset` up to `end` (exclusive). Returns at least one batch, if
+        there is any, even if it exceeds `max_bytes`. Raises StorageError where batches follow but none holds
+        `offset`."""
+
+    def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
+        """The first offset of the first batch that was appended at `wall_ms` or later; None if there is no such
+        batch."""
+
+    def state(self, generation: Generation, kind: StateKind) -> Iterator[tuple[bytes, bytes]]:
+        """Yield keys and values of the derived state of one kind, sorted by key."""
+
+    def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows that ``PutHeld`` has written whose keys lie in [`begin`, `end`), sorted by key, as they are
+        when this is called. Rows behind a long run of deleted rows may be read at a later moment."""
+
+    def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
+        """The value of each of these rows; None where there is none."""
+
+    def write(self, ops: Sequence[WriteOp]) -> None:
+        """Apply `ops` in order, all or none. Readers see the changes at once; they are durable after the next ``sync``.
+        Ops that break a log's order are a bug and fail an assertion.
+
+        Raises StorageStalled (nothing was applied, the caller tries again later), StorageError or StorageExhausted (the
+        node must stop).
+        """
+
+    def sync(self) -> None:
+        """Make every write before this call durable. Releases the GIL. Raises StorageError."""
+
+    def settle(self) -> None:
+        """Make the tail marker of the last ``sync`` durable. The next ``sync`` does this too, so callers use this
+        method only after about 50 ms without writes. The same threading rules apply as for ``sync``. Raises
+        StorageError."""
+
+    def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+        """Mark every replica as suspect, because this disk has lost votes or acknowledgements that it gave in any group
+        in terms up to `term`. The replicas get a higher term than `term`, and the next boot count is higher than
+        `boot_count`. The changes and `ops` are durable when the method returns.
+
+        Call this before any other write, and open the store anew afterwards. Raises StorageError.
+        """
+
+    def close(self) -> None:
+        """Flush and close. Idempotent."""
+
+
+# -- snapshots: a stream of parts from one replica to another ----------------------------------------------------------
+
+
+@frozen
+class SnapshotHead:
+    """The first part of a snapshot. The base follows, then the entries from ``first_index`` to ``meta.index``, then the
+    state at ``meta.index``, then ``SnapshotEnd``."""
+
+    meta: SnapshotMeta
+    chain: bytes
+    """The hash chain over every entry up to ``meta.index``."""
+    raft_start: LogIndex
+    """The index of the first entry in the sender's log, which follows ``anchor``."""
+    anchor: Anchor
+    first_index: LogIndex
+    base: bytes = b""
+    """What is left of the entries before ``raft_start``, as the sender's row says it (``records.base.BaseRow``). Empty:
+    nothing, or nothing that can still be read."""
+
+
+@frozen
+class SnapshotBase:
+    """Records of the base, by offset: all of them follow a head whose ``first_index`` is its ``raft_start``, and come
+    before the entries."""
+
+    records: tuple[tuple[Offset, bytes], ...]
+    """With their values in the store."""
+
+
+@frozen
+class SnapshotEntries:
+    entries: tuple[LogEntry, ...]
+
+
+@frozen
+class SnapshotState:
+    """Rows of the derived state at ``meta.index``, sorted by kind and key."""
+
+    rows: tuple[tuple[StateKind, bytes, bytes], ...]
+
+
+@frozen
+class SnapshotEnd:
+    """The last part of a snapshot. ``digest`` is computed over all rows of derived state
+    (``replica.snapshots.outgoing.digest``). Entries have separate checksums."""
+
+    digest: bytes
+
+
+SnapshotPart = SnapshotHead | SnapshotBase | SnapshotEntries | SnapshotState | SnapshotEnd
+
+
+# -- transport -----------------------------------------------------------------------------------------------------
+
+
+class Channel(IntEnum):
+    """The streams from one node to another. Each stream has a separate connection."""
+
+    RAFT = 1
+    BULK = 2
+
+
+class DiskLevel(IntEnum):
+    """How much free space the file system with a node's data has."""
+
+    AMPLE = 0
+    LOW = 1
+    """The node accepts no records from producers, and its replicas do not count as in sync."""
+    FULL = 2
+    """The node accepts no records from other leaders either."""
+
+
+@frozen
+class LedSet:
+    """Groups that the sender leads and of which the receiver has a replica, with their terms."""
+
+    version: int
+    terms: dict[GroupId, Term]
+    since: int = 0
+    """Not 0: `terms` has only the groups that have changed since this version, with term 0 for those that have left."""
+
+
+@frozen
+class NodeHeartbeat:
+    """A heartbeat between nodes, for all groups together. ``led`` is None if the receiver has acknowledged
+    ``led_version`` already."""
+
+    sequence: int
+    led_version: int
+    led: LedSet | None
+    disk: DiskLevel = DiskLevel.AMPLE
+    """The disk level of the sender."""
+    wall_ms: int = 0
+    """The sender's wall clock; 0: not sent."""
+    is_leaving: bool = False
+    """The sender is about to stop."""
+    downgrade_window_ms: int = 0
+    """How long the sender wants the cluster version to stay after an upgrade; 0: until an operator raises it."""
+    lateness_ms: int = 0
+    """By how many milliseconds the sender expects its own actions to be late."""
+    kafka_address: tuple[str, int] | None = None
+    """Where Kafka's clients reach the sender. Travels with ``led`` alone."""
+
+
+@frozen
+class NodeHeartbeatAck:
+    """Acknowledges a heartbeat. ``disputed``: groups of the led set in which the acknowledging node does not follow the
+    leader in the given term, with this node's own term in the group (0: the node has no replica of the group)."""
+
+    sequence: int
+    led_version: int
+    disputed: dict[GroupId, Term]
+    takes_changes: bool = True
+    """False: the node is of a version that knows only whole led sets."""
+
+
+@frozen
+class LeaderNotice:
+    """The leader of a group announces to every node its leadership, and which nodes are in sync."""
+
+    group: GroupId
+    term: Term
+    leader: NodeId
+    in_sync: tuple[NodeId, ...]
+    sequence: int = 0
+    """Of two notices of one term the later has the higher one. 0: the leader's release does not count them."""
+
+
+@frozen
+class GroupMessage:
+    """A Raft message and the group that it belongs to. Entries in an ``AppendEntries`` have a ``LogEntry`` as
+    payload."""
+
+    group: GroupId
+    message: Message
+
+
+@frozen
+class Frame:
+    """Everything that a node sends to another node in one round. Heartbeats and votes precede appends."""
+
+    heartbeat: NodeHeartbeat | None = None
+    heartbeat_ack: NodeHeartbeatAck | None = None
+    messages: tuple[GroupMessage, ...] = ()
+    notices: tuple[LeaderNotice, ...] = ()
+
+
+@frozen
+class PeerInfo:
+    """Identifies the sender of a frame, by the first message of the stream."""
+
+    node: NodeId
+    store: StoreId
+    boot: BootCount
+
+
+class Receiver(Protocol):
+    """The callbacks of a transport, which it calls on the event loop's thread."""
+
+    def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
+        """A frame arrived. Must not block."""
+
+    def on_peer_up(self, node: NodeId, channel: Channel) -> None:
+        """A stream *to* `node` was (re)established: frames sent before may be lost."""
+
+    def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
+        """The process of `node` has ended: a live stream ended, and a new connection was refused or was closed before
+        the handshake. Called at most once per accepted stream. A proxy or firewall can cause a false report, which may
+        cost an election but never safety; the same boot can then be reported again."""
+
+
+class Transport(Protocol):
+    """Sends frames to other nodes. ``send`` never blocks and never fails. When a peer's bounded queue is full or the
+    peer is not connected, the transport drops the frame, and calls ``on_peer_up`` when the sender should start over. Of
+    heartbeats that wait, and of their acknowledgements, it sends only the newest."""
+
+    def send(self, node: NodeId, channel: Channel, frame: Frame) -> None: ...
+
+    def has_room(self, node: NodeId, channel: Channel, more: int) -> bool:
+        """Whether the queue to `node` has room for further entries after the next `more` bytes, without soon being
+        full. Always true for a peer that is not connected."""
+
+
+Forward = Callable[[NodeId, str, bytes, int], Awaitable[bytes]]
+"""(node, method, request, remaining milliseconds) -> response. Raises RaftmqError."""
+
+
+class Clock(Protocol):
+    """The node's only source of time."""
+
+    def tick(self) -> Tick:
+        """Monotonic milliseconds."""
+
+    def wall_ms(self) -> int:
+        """Milliseconds since the Unix epoch; may jump."""

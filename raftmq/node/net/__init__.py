@@ -1,0 +1,1 @@
+"""The plumbing that all listeners share: binding ports, TLS, and admitting requests within the memory budget."""

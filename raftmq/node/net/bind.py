@@ -1,0 +1,77 @@
+"""Taking a port for a gRPC server, with the reason where that fails."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+
+import grpc
+from grpc import aio
+
+from raftmq.node.net.tls_sniffing import PlainTextClients, SharedPort
+
+_LOOPBACK = "127.0.0.1:0"
+
+
+class Listener:
+    """The port of a gRPC server. `clients`: it accepts plain text beside TLS, and notes from which hosts."""
+
+    def __init__(
+        self,
+        address: str,
+        connections_max: int,
+        credentials: grpc.ServerCredentials | None,
+        clients: PlainTextClients | None = None,
+    ) -> None:
+        self._connections_max = connections_max
+        self._address = address
+        self._credentials = credentials
+        self._clients = clients
+        self._shared: SharedPort | None = None
+
+    async def start(self, server: aio.Server) -> int:
+        """Start `server` at the address, and return the port. Raises OSError, whose ``errno`` says why not."""
+        if self._clients is None:
+            port = listen(server, self._address, self._credentials)
+            await server.start()
+            return port
+        secured, plain = listen(server, _LOOPBACK, self._credentials), listen(server, _LOOPBACK)
+        self._shared = SharedPort(secured, plain, self._connections_max, self._clients)
+        await server.start()
+        host, _, wanted = self._address.rpartition(":")
+        try:
+            return await self._shared.listen(host.strip("[]"), int(wanted))
+        except BaseException:
+            await server.stop(None)
+            raise
+
+    def close(self) -> None:
+        """Accept no more connections at a shared port. Idempotent."""
+        if self._shared is not None:
+            self._shared.close()
+
+
+def listen(server: aio.Server, address: str, credentials: grpc.ServerCredentials | None = None) -> int:
+    """Have `server` listen at `address` once it starts, in plain text without `credentials`; the port. Raises OSError,
+    whose ``errno`` says why not."""
+    try:
+        if credentials is None:
+            return int(server.add_insecure_port(address))
+        return int(server.add_secure_port(address, credentials))
+    except RuntimeError:
+        number = _reason(address)
+        raise OSError(number, f"cannot listen on {address}: {os.strerror(number)}") from None
+
+
+def _reason(address: str) -> int:
+    """The system's error for listening there. gRPC writes it to its own log only."""
+    host, _, port = address.rpartition(":")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    try:
+        socket.create_server((host.strip("[]"), int(port)), family=family).close()
+    except socket.gaierror:
+        return errno.EADDRNOTAVAIL  # a name that is not known yet
+    except OSError as error:
+        return error.errno or errno.EADDRINUSE
+    return errno.EADDRINUSE  # it was a moment ago

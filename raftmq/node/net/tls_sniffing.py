@@ -1,0 +1,191 @@
+"""One port for TLS and for plain text, while a cluster moves from one to the other.
+
+A gRPC port speaks either of them, never both. So the node's servers listen for each at a loopback port, and every
+connection is handed to one of the two by its first byte: a TLS handshake begins with 0x16, HTTP with a letter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from functools import partial
+from typing import Any, cast
+
+from raftmq.node.net.tcp import PortListener
+
+FIRST_BYTE_TIMEOUT_S = 10.0
+CLIENTS_KEPT_S = 3600.0
+CLIENTS_MAX = 100
+_HANDSHAKE = 0x16
+_LOOPBACK = "127.0.0.1"
+_MAPPED = "::ffff:"
+"""Before an IPv4 address, at a socket that accepts both kinds."""
+
+_origins: dict[str, str] = {}
+"""By the loopback connection that carries it on, as gRPC names it: the peer of each connection to a shared port."""
+
+
+def origin(peer: str) -> str:
+    """The client of a call, as gRPC would name it at a port of its own. `peer`: what ``context.peer()`` says."""
+    return _origins.get(peer, peer)
+
+
+def peer_host(host: str) -> str:
+    """How gRPC names a peer at this address, without its port."""
+    host = host.removeprefix(_MAPPED)
+    return f"ipv6:%5B{host}%5D" if ":" in host else f"ipv4:{host}"
+
+
+def _peer(transport: asyncio.Transport, name: str) -> tuple[str, int]:
+    """Host and port of one end of a connection."""
+    host, port, *_ = transport.get_extra_info(name) or ("", 0)  # it may have ended already
+    return host.removeprefix(_MAPPED), port
+
+
+class PlainTextClients:
+    """The hosts that are connected without TLS, or were within `CLIENTS_KEPT_S`: of these the newest `CLIENTS_MAX`."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        """`clock`: seconds."""
+        self._clock = clock
+        self._connected: Counter[str] = Counter()
+        self._left: OrderedDict[str, float] = OrderedDict()
+
+    def came(self, host: str) -> None:
+        self._connected[host] += 1
+
+    def left(self, host: str) -> None:
+        """One of the connections from `host` is over."""
+        self._connected -= Counter([host])
+        self._left[host] = self._clock()
+        self._left.move_to_end(host)
+        if len(self._left) > CLIENTS_MAX:
+            self._left.popitem(last=False)
+
+    def hosts(self) -> list[str]:
+        since = self._clock() - CLIENTS_KEPT_S
+        return sorted({*self._connected, *(host for host, at in self._left.items() if at >= since)})
+
+
+class SharedPort:
+    """Listens for others, and hands their connections to the loopback ports `secured` and `plain`. Beyond
+    `connections_max` open ones further connections are refused."""
+
+    def __init__(self, secured: int, plain: int, connections_max: int, clients: PlainTextClients | None = None) -> None:
+        self.connections_max = connections_max
+        self.connections = 0
+        self._secured = secured
+        self._plain = plain
+        self._clients = clients
+        self._listener = PortListener(lambda: _Arrival(self), None, FIRST_BYTE_TIMEOUT_S)
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    async def listen(self, host: str, port: int) -> int:
+        """Start to listen, and return the port. Raises OSError."""
+        return await self._listener.start(host, port)
+
+    def close(self) -> None:
+        """Accept no more connections. Those that are open end with the server behind them. Idempotent."""
+        self._listener.stop()
+
+    def hand_on(self, arrival: _Arrival, first: bytes) -> None:
+        """Connect `arrival` with the server for what it speaks."""
+        is_secured = first[0] == _HANDSHAKE
+        if not is_secured and self._clients is not None:
+            host = _peer(arrival.transport, "peername")[0]
+            self._clients.came(host)
+            arrival.left = partial(self._clients.left, host)
+        port = self._secured if is_secured else self._plain
+        task = asyncio.get_running_loop().create_task(self._connect(arrival, first, port))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _connect(self, arrival: _Arrival, first: bytes, port: int) -> None:
+        try:
+            await asyncio.get_running_loop().create_connection(lambda: _Onward(arrival, first), _LOOPBACK, port)
+        except OSError:  # the node stops
+            arrival.transport.abort()
+
+
+class _Side(asyncio.Protocol):
+    """One of the two connections between which bytes are copied. Each is read no faster than the other is written."""
+
+    transport: asyncio.Transport
+    other: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        if self.other is not None:
+            self.other.write(data)
+
+    def pause_writing(self) -> None:
+        if self.other is not None:
+            self.other.pause_reading()
+
+    def resume_writing(self) -> None:
+        if self.other is not None:
+            self.other.resume_reading()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self.other is not None:
+            self.other.close()  # after what is still to be written
+
+
+class _Arrival(_Side):
+    """A connection from outside: it is handed on with its first byte."""
+
+    def __init__(self, port: SharedPort) -> None:
+        self._port = port
+        self.left: Callable[[], None] | None = None
+        """Called at the end of a connection whose client is noted."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._port.connections += 1
+        self._silence = asyncio.get_running_loop().call_later(FIRST_BYTE_TIMEOUT_S, transport.close)
+        if self._port.connections > self._port.connections_max:
+            self.transport.abort()
+
+    def data_received(self, data: bytes) -> None:
+        if self.other is not None:
+            self.other.write(data)
+            return
+        self._silence.cancel()
+        self.transport.pause_reading()
+        self._port.hand_on(self, data)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._port.connections -= 1
+        if self.left is not None:
+            self.left()
+        self._silence.cancel()
+        super().connection_lost(error)
+
+
+class _Onward(_Side):
+    """The connection that carries an arrival on to one of the servers, beginning with the bytes that came `first`."""
+
+    def __init__(self, arrival: _Arrival, first: bytes) -> None:
+        self._arrival = arrival
+        self._first = first
+        self._name = ""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        if self._arrival.transport.is_closing():
+            transport.close()
+            return
+        host, port = _peer(self._arrival.transport, "peername")
+        self._name = "ipv4:{}:{}".format(*_peer(self.transport, "sockname"))
+        _origins[self._name] = f"{peer_host(host)}:{port}"
+        self.other, self._arrival.other = self._arrival.transport, self.transport
+        self.transport.write(self._first)
+        self._arrival.transport.resume_reading()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        _origins.pop(self._name, None)
+        super().connection_lost(error)

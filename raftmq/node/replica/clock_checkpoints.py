@@ -1,0 +1,57 @@
+"""Writes the log tick into an idle log, so that pending timers make progress across restarts.
+
+A new leader knows how long its predecessor led only from what its own process has seen (``log.LogEnd.start_term``). A
+process that has just started has seen nothing, and the only replica of a group is always in that position. So a leader
+with pending timers appends a *clock checkpoint*, an entry that changes nothing but the log tick:
+
+- before it hands over leadership, because its successor may have just restarted;
+- in the first term that its process leads, whenever that term has become twice as long as the log shows. So if a
+  change of leader loses time, about half of the following term is recorded: repeated restarts can slow a timer down,
+  but cannot stop it. The number of checkpoints grows with the logarithm of the term's length: a leader that has led
+  for a day writes the next one a day later.
+
+A log without pending timers gets no checkpoints. The expiry of producers and of transactional ids does not count as a
+timer here: it only frees memory, and an idle log adds neither.
+"""
+
+from __future__ import annotations
+
+from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.machines import AnyMachine
+from raftmq.core.partition import commands
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.replica import Replica
+
+UNRECORDED_MIN_MS = 1_000
+"""Less time than this is not worth an entry."""
+
+
+def tick_draft(stamp: tuple[int, int]) -> Proposal:
+    """An entry that only lets time pass."""
+    return Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand()), stamp=stamp)
+
+
+def is_checkpoint_due(group: Replica, log_tick: int, *, hands_over: bool) -> bool:
+    """Return whether the leader of `group` should append a clock checkpoint at `log_tick`."""
+    machine = group.machine
+    since = machine.log_tick if hands_over else group.checkpoints_from
+    return (
+        since is not None
+        and log_tick - machine.log_tick >= max(UNRECORDED_MIN_MS, machine.log_tick - since)
+        and machine.applied_index == group.node.last_index
+        and _has_timers(machine)
+    )
+
+
+def _has_timers(machine: AnyMachine) -> bool:
+    match machine:
+        case PartitionMachine():
+            return machine.queues.due().log_tick is not None or len(machine.message_ids) > 0
+        case TransactionsMachine():
+            return bool(machine.unsettled)
+        case GroupsMachine():
+            return any(group.resting_since for group in machine.groups.values())
+        case _:
+            return False

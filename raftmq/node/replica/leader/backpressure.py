@@ -1,0 +1,92 @@
+"""Which partitions that are led here have no room, and which group is to blame: for limits, the log and status."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import structlog
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import GroupId, PartitionId, QueueId, Tick
+from raftmq.errors import QueueFull
+from raftmq.node.interfaces import Clock
+from raftmq.node.replica.leader.append import AppendRequest
+from raftmq.node.replica.leader.depth import DepthContext, rooms
+from raftmq.node.replica.log_maintenance import LogMaintenance
+from raftmq.settings import Overflow
+
+_log = structlog.get_logger(__name__)
+
+LOG_EVERY_MS = 10_000
+"""A partition that is full is logged so often at most."""
+
+PartitionOf = Callable[[GroupId], tuple[str, PartitionId] | None]
+"""Topic and partition that a group replicates; None: not known here."""
+
+
+@frozen
+class Full:
+    """A partition had no room for records."""
+
+    at: Tick
+    overflow: Overflow
+    what: str
+    """What became of them: "refused" or "dropped"."""
+
+
+class Backpressure:
+    """`partition_of` and `name_of_queue` give the names under which people know a partition and a queue group."""
+
+    def __init__(
+        self,
+        maintenance: LogMaintenance,
+        clock: Clock,
+        partition_of: PartitionOf,
+        name_of_queue: Callable[[QueueId], str],
+    ) -> None:
+        self.overflows = maintenance.overflows
+        self.overflows.listen(self._full)
+        self.full: dict[tuple[GroupId, str], Full] = {}
+        """The last overflow of each partition, and of each queue group by its name; the partition's own is under ""."""
+        self.last_refusal: dict[GroupId, QueueFull] = {}
+        """What the first of the producers that wait for room was answered last: it holds for the others, too."""
+        self._positions = maintenance.consumed_positions
+        self._clock = clock
+        self._partition_of = partition_of
+        self._name_of_queue = name_of_queue
+        self._logged_at: dict[tuple[GroupId, str], Tick] = {}
+
+    def room(self, group_id: GroupId, request: AppendRequest, now: Tick) -> DepthContext | None:
+        """By what the request is judged; None: nothing is limited."""
+        limits = request.limits
+        if not (limits.depth or limits.queue_groups):
+            return None
+        positions = self._positions
+        known = positions.queues(group_id) if limits.queue_groups else None
+        groups = rooms(known, limits.queue_groups, request.settled) if known else ()
+        low, kept_from = positions.lowest_unconsumed(group_id), positions.kept_from(group_id, now)
+        settled = sum(len(op.offsets) for op in request.settled)
+        is_known, behind = positions.is_known(group_id, now), partial(self.behind, group_id)
+        return DepthContext(limits.depth, low, self.overflows, kept_from, is_known, groups, settled, behind)
+
+    def behind(self, group_id: GroupId) -> str:
+        """The group that is furthest behind in a partition, as people know it; empty: none, or its name is unknown."""
+        found = self._positions.furthest_behind(group_id)
+        if isinstance(found, str) or found is None:
+            return f"consumer group {found}" if found else ""
+        return f"queue group {self._name_of_queue(found) or found}"
+
+    def _full(self, group: GroupId, overflow: Overflow, what: str, records: int, queue: str) -> None:
+        now, key = self._clock.tick(), (group, queue)
+        self.full[key] = Full(now, overflow, what)
+        if key not in self._logged_at or now - self._logged_at[key] >= LOG_EVERY_MS:
+            self._logged_at[key] = now
+            topic, partition = self._partition_of(group) or (None, None)
+            about: dict[str, object] = {"topic": topic, "partition": partition, "group": group}
+            if queue:
+                about["queue"] = queue
+            elif behind := self.behind(group):
+                about["behind"] = behind
+            full = "queue group is full" if queue else "partition is full"
+            _log.warning(full, **about, policy=overflow.name.lower(), what=what, records=records)

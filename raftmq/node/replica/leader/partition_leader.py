@@ -1,0 +1,599 @@
+"""One term of leading a partition: records are admitted, appended, and acknowledged.
+
+    append ──admission──> entry in the log ──persisted, committed, held by all in sync──> ack
+              │ refused: NOT_APPLIED                 │ leadership or time lost: UNKNOWN
+
+Admission is everything that may refuse records, in an order that changes nothing until all of it has passed:
+leadership, replicas in sync, the producer's sequence, settled messages, depth, memory. Records that pass get their
+place in the log at once; from then on the outcome of their request is APPLIED or UNKNOWN, never NOT_APPLIED.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple, cast
+
+from raftmq.common.ids import LeaseId, LogIndex, Offset, ProducerId, QueueId, ReplicaId, Term, Tick, WallMs
+from raftmq.core.partition import commands
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.message_ids import NamedBatch, Overlay, Window
+from raftmq.core.partition.producers import Duplicate, LogPosition, joined, knows_end
+from raftmq.core.partition.queues.codec import add_settles
+from raftmq.core.partition.queues.commands import Reserve, Settle
+from raftmq.core.raft import errors as raft
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.batch import (
+    BATCH_VERSION,
+    VERDICTS_VERSION,
+    CheckedBatch,
+    PlainRecords,
+    merge_records,
+    transaction_end,
+)
+from raftmq.core.records.named import only
+from raftmq.errors import (
+    InvalidArgument,
+    LeaseExpired,
+    NoLeader,
+    NotEnoughReplicas,
+    NotLeader,
+    NotReady,
+    OutOfOrderSequence,
+    OverflowDropped,
+    Overloaded,
+    QueueFull,
+    RaftmqError,
+    Unavailable,
+    UnexpectedOffset,
+    UnknownProducer,
+)
+from raftmq.node.replica.leader.accumulator import LINGER_MAX, BatchAccumulator
+from raftmq.node.replica.leader.append import (
+    Ack,
+    Acks,
+    Done,
+    GroupFollowers,
+    InSyncSet,
+    PendingAck,
+    PendingAcks,
+    PendingAppend,
+    Place,
+    nodes_of,
+)
+from raftmq.node.replica.leader.depth import DepthContext, DepthLimiter
+from raftmq.node.replica.leader.transactions import Enlistment, Enlistments, TransactionEnd
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from raftmq.node.replica.log import Proposal
+from raftmq.node.replica.replica import Replica
+
+Effect = tuple[QueueId, LeaseId, int] | tuple[QueueId, bytes]
+"""What only one entry may do: settle this record under this lease, or remember this key as processed."""
+
+
+class AlreadyProcessed(Exception):
+    """Nothing was proposed: `keys` had been remembered as processed before."""
+
+    def __init__(self, keys: frozenset[bytes]) -> None:
+        super().__init__(f"{len(keys)} keys were processed before")
+        self.keys = keys
+
+
+class _InFlight(NamedTuple):
+    at: LogIndex
+    effects: frozenset[Effect]
+
+
+class SettledBatches:
+    """Batches that share an entry with settled messages of queue groups (AckAndPublish): both count, or neither.
+    Those of one term of one partition's leader.
+
+    A batch gets its offsets when it is proposed, so whether its messages can be settled is decided here, and asserted
+    when the entry is applied. The decision holds because it is made on the applied state while no entry is in flight
+    that could change it. Other such batches may be in flight if they settle other records.
+    """
+
+    def __init__(self, group: Replica, machine: PartitionMachine | None) -> None:
+        self._group = group
+        self._machine = machine
+        self._in_flight: deque[_InFlight] = deque()
+        """Proposed, and maybe not applied yet."""
+
+    def draft(self, batch: CheckedBatch, stamp: tuple[int, int], settled: Sequence[Settle]) -> Proposal:
+        """The entry of `batch` with `settled`, if there is any; to be proposed before anything else is.
+
+        Raises LeaseExpired where a message can no longer be settled, AlreadyProcessed where the work was done before,
+        and Unavailable where neither is known yet.
+        """
+        if not settled:
+            return Proposal(batch.version, batch.count, batch.header_bytes, batch.payload, batch.crc, stamp)
+        assert self._machine is not None
+        assert not batch.transaction, "in a transaction, messages are acknowledged by themselves"
+        while self._in_flight and self._in_flight[0].at <= self._machine.applied_index:
+            self._in_flight.popleft()
+        effects = _effects(settled)
+        if self._group.commands or not all(effects.isdisjoint(other.effects) for other in self._in_flight):
+            raise Unavailable("earlier verdicts on this partition are under way: try again", retry_after_ms=1)
+        objection = self._machine.queues.objection(settled, stamp[0])
+        if objection:
+            raise LeaseExpired(objection)
+        known = frozenset(key for op in settled for key in op.processed_keys if key and self._remembers(op.group, key))
+        if known:
+            raise AlreadyProcessed(known)
+        header = add_settles(batch.header_bytes, settled)
+        return Proposal(VERDICTS_VERSION, batch.count, header, batch.payload, batch.crc, stamp)
+
+    def proposed(self, index: LogIndex, settled: Sequence[Settle]) -> None:
+        """A batch with `settled` was proposed as entry `index`."""
+        self._in_flight.append(_InFlight(index, _effects(settled)))
+
+    def _remembers(self, group: QueueId, key: bytes) -> bool:
+        assert self._machine is not None
+        return key in self._machine.queues.groups[group].processed
+
+
+def _effects(settled: Sequence[Settle]) -> frozenset[Effect]:
+    records: list[Effect] = [(op.group, op.lease, offset) for op in settled for offset in op.offsets]
+    keys: list[Effect] = [(op.group, key) for op in settled for key in op.processed_keys if key]
+    return frozenset([*records, *keys])
+
+
+def _places(ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: Offset, wall_ms: int) -> list[Place]:
+    """Where the record of each of `ids` is, if those without an original are appended at `offset`, each id once."""
+    new: dict[str, Offset] = {}
+    places: list[Place] = []
+    for record_id, original in zip(ids, originals, strict=True):
+        if original is not None:
+            places.append(Place(original.base_offset, True, original.wall_ms))
+        else:
+            is_repeated = record_id in new
+            places.append(Place(new.setdefault(record_id, Offset(offset + len(new))), is_repeated, wall_ms))
+    return places
+
+
+OVERLOAD_RETRY_MS = 50
+TRIM_BYTES_MAX = 256  # of a trim's entry, which is smaller
+ADMISSION_TICKS = 16
+"""For so long at most an admission holds for further requests with the same acks and limits."""
+
+
+def _as_api_error(refusal: raft.NotLeader | raft.TooMuchUncommitted) -> RaftmqError:
+    if isinstance(refusal, raft.NotLeader):
+        return NoLeader("leadership is being handed over: try again")
+    return Overloaded("too much is waiting for a quorum on this partition", retry_after_ms=OVERLOAD_RETRY_MS)
+
+
+class PartitionLeader:
+    """The leader's side of one Raft group for one term: who is in sync, which producers wait for an acknowledgement,
+    and which of their batches are in flight.
+
+    ``machine`` is None for the controller's group, which takes commands only.
+    """
+
+    def __init__(
+        self, group: Replica, machine: PartitionMachine | None, nodes: NodeHeartbeats, now: Tick, lag_max: int
+    ) -> None:
+        self.group = group
+        self.term: Term = group.node.term
+        self.in_sync = InSyncSet(group.me, GroupFollowers(group, nodes), now, group.node.last_index, lag_max)
+        self.pending_acks = PendingAcks()
+        self.accumulator = BatchAccumulator()
+        self.enlistments = Enlistments()
+        self.announced: tuple[ReplicaId, ...] | None = None
+        """Replicas in sync, by the last notice to the other nodes."""
+        self._machine = machine
+        self._overlay = None if machine is None else Overlay(machine.producers, machine.message_ids)
+        self._last_seen = group.node.last_index
+        self._gate = DepthLimiter(group.id)
+        self._settled_batches = SettledBatches(group, machine)
+        self._admitted: tuple[Tick, Acks, int] | None = None
+        """Time, acks and replicas in sync of the last admission of plain records."""
+        self._shared_index = LogIndex(0)
+        """The newest entry that requests share: while it is not committed, the next one is filled."""
+        self._shared_at, self._shared_in_flight, self._commit_ticks, self._shared_by = now, False, 0, 0
+        """When that entry was appended, whether it is not committed yet, how long the last one took to its commit, and
+        how many requests share it."""
+
+    @property
+    def current(self) -> bool:
+        """The term still stands. The core knows first: it may be over before ``lost`` is called."""
+        return self.group.halted is None and self.group.node.leads(self.term)
+
+    @property
+    def all_in_sync(self) -> bool:
+        """By the last notice every voter is in sync: whatever they acknowledge, the next notice would say no more."""
+        return self.announced == self.group.voters()
+
+    def announce(self, members: tuple[ReplicaId, ...]) -> bool:
+        """`members` are in sync. Returns whether that is to be announced to the other nodes."""
+        if members == self.announced:
+            return False
+        self.announced = members
+        return True
+
+    # -- append ----------------------------------------------------------------------------------------------------
+
+    def append(self, append: PendingAppend, now: Tick, wall_ms: int, room: DepthContext | None = None) -> bool:
+        """Append the records of a request, or raise the error that says why not (outcome NOT_APPLIED). If it does not
+        raise, ``append.done`` is called once.
+
+        A batch is appended at once, and only if `room` (None: no limit) has room for it. Plain records may wait to
+        share an entry with others; until that is appended, their answer may still be NOT_APPLIED.
+
+        Returns whether a round is needed soon. Otherwise the one that brings the next commit is early enough.
+        """
+        records = append.request.records
+        if isinstance(records, PlainRecords):
+            return self._accumulate(append, records, now, wall_ms)
+        self._append_batch(append, records, now, wall_ms, room)
+        return True
+
+    def _append_batch(
+        self, append: PendingAppend, batch: CheckedBatch, now: Tick, wall_ms: int, room: DepthContext | None
+    ) -> None:
+        """A duplicate is answered whatever offset is expected and however deep the partition is: it was appended."""
+        request = append.request
+        self._admit(request.acks, request.limits.min_in_sync, now)
+        if (batch.producer_id or batch.transaction) and request.acks not in (Acks.ALL, Acks.QUORUM):
+            raise InvalidArgument("an idempotent producer needs acks QUORUM or ALL", field="acks")
+        assert self._overlay is not None
+        self.flush(now, wall_ms)  # records that came before this batch go before it
+        stamp = self.group.stamp(now, wall_ms)
+        if batch.record_ids:
+            self._append_named(append, batch, now, stamp, room)
+            return
+        try:
+            decision = self._overlay.decide(batch, stamp[0])
+        except (OutOfOrderSequence, UnknownProducer) as refusal:
+            # The batch before it may be missing as nothing is taken now. Kafka's clients would take a gap for a loss,
+            # and send what is stored already under other numbers.
+            self._expect_room(self._settled_batches.draft(batch, stamp, request.settled))
+            # A client believes this only of a leader that is as new as the one which acknowledged its last batch.
+            refusal.metadata["leader_epoch"] = str(self.term)
+            raise
+        if isinstance(decision, Duplicate):
+            self._await_original(decision, append, now)
+            return
+        if batch.transaction:
+            state = self._overlay.producer(batch.transaction, stamp[0])
+            self.enlistments.expect(batch, state, request.enlistment)
+        draft = self._settled_batches.draft(batch, stamp, request.settled)
+        offset = self.group.end_offset
+        if request.expected_offset not in (None, offset):
+            raise UnexpectedOffset(
+                f"the next record gets offset {offset}, not {request.expected_offset}", field="expected_offset",
+                metadata={"log_end_offset": str(offset)},
+            )  # fmt: skip
+        index = self._propose_batch(batch, room, draft)
+        if request.settled:
+            self._settled_batches.proposed(index, request.settled)
+        self._overlay.note(batch, LogPosition(offset, index, self.term, WallMs(stamp[1]), stamp[0]))
+        self._await_ack(self._pending_ack(append, index, offset, now, stamp[1]), now)
+
+    def _append_named(
+        self, append: PendingAppend, batch: CheckedBatch, now: Tick, stamp: tuple[int, int], room: DepthContext | None
+    ) -> None:
+        """Append the records whose ids are new. The originals of the others may be uncommitted, but they come before
+        these in the log: so the request waits for one entry, its own or that of the newest original."""
+        assert self._overlay is not None
+        originals, offset = self._overlay.originals(batch.record_ids, stamp[0]), self.group.end_offset
+        places = _places(batch.record_ids, originals, offset, stamp[1])
+        if positions := [position for position, place in enumerate(places) if not place.is_duplicate]:
+            new = only(batch, positions)
+            index = self._propose_batch(new, room, self._settled_batches.draft(new, stamp, ()))
+            self._overlay.note_records(
+                new.record_ids, LogPosition(offset, index, self.term, WallMs(stamp[1]), stamp[0])
+            )
+            pending = self._pending_ack(append, index, offset, now, stamp[1])
+        else:
+            newest = max(filter(None, originals), key=lambda original: original.number)
+            pending = self._pending_ack(append, newest.log_index, newest.base_offset, now, newest.wall_ms)
+            pending.term, pending.duplicate, pending.queue_ms = newest.term, True, 0
+        pending.count, pending.places = len(positions), places
+        self._await_ack(pending, now)
+
+    def _propose_batch(self, batch: CheckedBatch, room: DepthContext | None, draft: Proposal) -> LogIndex:
+        if room is not None:
+            self._make_room(batch, room, draft)
+        index = self._propose(draft)
+        if room is not None:
+            self._gate.appended(index, batch)
+        return index
+
+    def _make_room(self, batch: CheckedBatch, room: DepthContext, draft: Proposal) -> None:
+        """Trim the log so far that `batch`, which is in `draft`, has room; or raise what refuses it. Nothing is trimmed
+        for a batch that could not be appended then."""
+        group, stamp, machine = self.group, draft.stamp, self._machine
+        assert machine is not None
+        assert stamp is not None
+        self._expect_room(draft)
+        if len(machine.transactions):
+            stable = machine.last_stable_offset  # what is open is not dropped: the rest of it may be committed
+            room = replace(room, kept_from=stable if room.kept_from is None else min(room.kept_from, stable))
+        try:
+            start = self._gate.admit(
+                batch, room, group.extents, machine.whole_from, group.end_offset, machine.applied_index, stamp[1]
+            )
+        except OverflowDropped as dropped:
+            if batch.transaction:  # nothing of it is left out in silence
+                raise QueueFull(dropped.message, metadata=dropped.metadata) from None
+            raise
+        if start is not None:
+            body = commands.encode(commands.TrimCommand(start, makes_room=True))
+            self._propose(Proposal(commands.VERSION, 0, body, stamp=stamp), EntryKind.COMMAND)
+
+    def _expect_room(self, draft: Proposal) -> None:
+        """Raise what keeps `draft`, and a trim before it, out of the log now."""
+        try:
+            self.group.node.expect_room(draft.size + TRIM_BYTES_MAX)
+        except (raft.NotLeader, raft.TooMuchUncommitted) as refusal:
+            raise _as_api_error(refusal) from None
+
+    def _propose(self, draft: Proposal, kind: EntryKind = EntryKind.DATA) -> LogIndex:
+        try:
+            return self.group.propose(kind, draft)
+        except (raft.NotLeader, raft.TooMuchUncommitted) as refusal:
+            raise _as_api_error(refusal) from None
+
+    def _admit(self, acks: Acks, min_in_sync: int, now: Tick) -> None:
+        """Raises what refuses any records now."""
+        if self._overlay is None:
+            raise InvalidArgument("the controller's group takes no records", field="topic")
+        if not self.current:
+            raise NotLeader("this node does not lead the partition")
+        if not self.group.can_serve():
+            raise NoLeader("the new leader has not committed its first entry yet: try again")
+        if acks in (Acks.ALL, Acks.QUORUM):
+            members = self.in_sync.members(now)
+            if len(members) < min_in_sync:
+                lacking = sorted({voter.node for voter in self.group.voters()} - set(nodes_of(members)))
+                raise NotEnoughReplicas(
+                    f"{len(members)} of the replicas are in sync (nodes {list(nodes_of(members))}, but not {lacking}), "
+                    f"min_in_sync_replicas asks for {min_in_sync}",
+                    metadata={"in_sync": str(len(members)), "min_in_sync_replicas": str(min_in_sync)},
+                )
+
+    def is_duplicate(self, batch: CheckedBatch, now: Tick, wall_ms: int) -> bool:
+        """`batch` was appended before, and is sent again."""
+        if self._overlay is None or not (batch.producer_id or batch.message_id or batch.record_ids):
+            return False
+        if batch.record_ids:
+            return all(self._overlay.originals(batch.record_ids, self.group.stamp(now, wall_ms)[0]))
+        try:
+            return isinstance(self._overlay.decide(batch, self.group.stamp(now, wall_ms)[0]), Duplicate)
+        except RaftmqError:
+            return False
+
+    def end_transaction(self, end: TransactionEnd, now: Tick, wall_ms: int, deadline: Tick, done: Done) -> bool:
+        """Append the end of a producer's transaction; ``done`` is called once it is committed, or not known to be in
+        time. False: there is nothing to end, as far as this leader knows. Whether it still leads is for the caller to
+        find out (``LocalPartitions.barrier``). Raises what refuses any records now."""
+        self._admit(Acks.QUORUM, 0, now)
+        assert self._overlay is not None
+        self.flush(now, wall_ms)
+        self.enlistments.void(end.producer_id)
+        log_tick, stamped_ms = stamp = self.group.stamp(now, wall_ms)
+        known = self._overlay.producer(end.producer_id, log_tick)
+        if knows_end(known, end.epoch, is_new_epoch=end.is_new_epoch, number=end.number):
+            return False
+        marker = transaction_end(
+            end.producer_id, end.epoch, end.coordinator, stamped_ms, commit=end.commit, number=end.number
+        )
+        offset = self.group.end_offset
+        index = self._propose(
+            Proposal(marker.version, marker.count, marker.header_bytes, marker.payload, marker.crc, stamp)
+        )
+        self._overlay.note_end(end.producer_id, end.epoch, index, log_tick, end.number)
+        self.pending_acks.add(PendingAck(index, self.term, offset, 1, Acks.QUORUM, deadline, done, now))
+        return True
+
+    def expect_transaction(self, op: Reserve, enlistment: Enlistment | None, log_tick: int) -> None:
+        """Raise what keeps messages from being acknowledged in their transaction by an entry of `log_tick`:
+        FencedProducer, or NotReady where the coordinator of the transaction has to be asked first, or anew."""
+        assert self._overlay is not None
+        state = self._overlay.producer(op.producer_id, log_tick)
+        joined(state, op.producer_id, op.producer_epoch, log_tick)
+        if not self.enlistments.is_known(state, op.producer_epoch, enlistment):
+            raise NotReady("the transaction is not open here (any more): try again", field="transaction")
+
+    def note_reserve(self, op: Reserve, index: LogIndex, log_tick: int) -> None:
+        """Messages are acknowledged in their transaction by entry `index`, which has been proposed."""
+        assert self._overlay is not None
+        with suppress(RaftmqError):  # another op of the entry came before it: replicas refuse this one as well
+            self._overlay.note_joined(op.producer_id, op.producer_epoch, index, log_tick)
+
+    def in_transaction(self, producer_id: ProducerId, epoch: int, now: Tick, wall_ms: int) -> bool:
+        """Whether this transaction is open here, as far as this leader knows."""
+        state = (
+            None if self._overlay is None else self._overlay.producer(producer_id, self.group.stamp(now, wall_ms)[0])
+        )
+        return self.enlistments.is_known(state, epoch, None)
+
+    def _await_original(self, duplicate: Duplicate, append: PendingAppend, now: Tick) -> None:
+        """The batch is in the log already: its producer waits until the original meets the acks that it asks for now.
+        The original may be uncommitted however old it is: a client may have more in flight than the window holds."""
+        original = duplicate.original
+        offset, wall_ms = (None, WallMs(0)) if duplicate.is_forgotten else (original.base_offset, original.wall_ms)
+        pending = self._pending_ack(append, original.log_index, offset, now, wall_ms)
+        pending.term, pending.duplicate, pending.queue_ms = original.term, True, 0
+        self._await_ack(pending, now)
+
+    def _pending_ack(
+        self, append: PendingAppend, index: LogIndex, offset: Offset | None, now: Tick, wall_ms: int
+    ) -> PendingAck:
+        request = append.request
+        return PendingAck(
+            index, self.term, offset, request.records.count, request.acks, append.deadline, append.done, now,
+            wall_ms=wall_ms, queue_ms=now - append.arrived,
+        )  # fmt: skip
+
+    def _await_ack(self, pending: PendingAck, now: Tick) -> None:
+        if pending.acks is Acks.NONE:
+            pending.end(self._ack(pending, now))
+        else:
+            self.pending_acks.add(pending)
+
+    def remembers(self, window: Window) -> bool:
+        """Message ids are remembered for `window`, as far as this leader has a say; or there are none here."""
+        return self._overlay is None or (self.current and self.group.can_serve() and self._overlay.window == window)
+
+    def remember_ids(self, window: Window, now: Tick, wall_ms: int) -> bool:
+        """Let message ids be remembered for `window` from here on. Returns whether that was proposed: not where it is
+        so already, and not now if the core takes no commands; then ask again."""
+        if self._overlay is None or not self.current or not self.group.can_serve() or self._overlay.window == window:
+            return False
+        stamp = self.group.stamp(now, wall_ms)
+        body = commands.encode(commands.WindowCommand(window))
+        try:
+            index = self.group.propose(EntryKind.COMMAND, Proposal(commands.VERSION, 0, body, stamp=stamp))
+        except raft.RaftRefusal:
+            return False
+        self._overlay.note_window(window, index, stamp[0])
+        return True
+
+    # -- shared entries --------------------------------------------------------------------------------------------
+
+    def _accumulate(self, append: PendingAppend, records: PlainRecords, now: Tick, wall_ms: int) -> bool:
+        self._admit_like_last(append, now, ADMISSION_TICKS)
+        is_full = not self.accumulator.fits(records, append.request.limits.max_batch_bytes)
+        if is_full:
+            self.flush(now, wall_ms)
+        return self.accumulator.add(append) or is_full or (self._may_flush() and not self.accumulator.is_lingering)
+
+    def _may_flush(self) -> bool:
+        """The previous shared entry is committed, or a request waits for no commit."""
+        return self.accumulator.is_urgent or self.group.node.commit_index >= self._shared_index
+
+    def flush_due(self, now: Tick, wall_ms: int) -> None:
+        """At the beginning of a round: append what was accumulated, unless the previous shared entry is in flight."""
+        if len(self.accumulator) and self._may_flush():
+            shared_by = self._shared_by if now - self._shared_at <= self._commit_ticks + LINGER_MAX else 0
+            if not self.accumulator.lingers(now, self._commit_ticks, shared_by):
+                self.flush(now, wall_ms)
+
+    def flush(self, now: Tick, wall_ms: int) -> None:
+        """Append what was accumulated, as one entry. Admission is repeated: replicas may have left the in-sync set."""
+        if not len(self.accumulator) or not self.current:
+            return  # when leadership is over, `lost` answers the requests
+        appends = [append for append in self.accumulator.drain() if self._still_admits(append, now)]
+        if not appends:
+            return
+        batch = merge_records(cast("list[PlainRecords]", [append.request.records for append in appends]))
+        stamp = self.group.stamp(now, wall_ms)
+        offset = self.group.end_offset
+        try:
+            draft = Proposal(BATCH_VERSION, batch.count, batch.header_bytes, batch.payload, batch.crc, stamp)
+            index = self._shared_index = self._propose(draft)
+            self._shared_at, self._shared_in_flight, self._shared_by = now, True, len(appends)
+        except (NoLeader, Overloaded) as refusal:
+            for append in appends:
+                append.done(type(refusal)(refusal.message, retry_after_ms=refusal.retry_after_ms))
+            return
+        for append in appends:
+            self._await_ack(self._pending_ack(append, index, offset, now, stamp[1]), now)
+            offset = Offset(offset + append.request.records.count)
+
+    def _still_admits(self, append: PendingAppend, now: Tick) -> bool:
+        try:
+            self._admit_like_last(append, now, 1)
+        except RaftmqError as refusal:
+            append.done(refusal)
+            return False
+        return True
+
+    def _admit_like_last(self, append: PendingAppend, now: Tick, ticks: int) -> None:
+        """As ``_admit``, which is skipped where the last request came on the same terms less than `ticks` ago."""
+        acks, min_in_sync = append.request.acks, append.request.limits.min_in_sync
+        last = self._admitted
+        if last is None or now - last[0] >= ticks or last[1:] != (acks, min_in_sync):
+            self._admit(acks, min_in_sync, now)
+            self._admitted = now, acks, min_in_sync
+
+    # -- progress --------------------------------------------------------------------------------------------------
+
+    def progressed(self, now: Tick) -> None:
+        """Something was persisted, committed, applied or acknowledged, or time has passed: end what can end.
+
+        Only while the term stands: afterwards another leader's entry may be committed at the index that is waited for.
+        """
+        if not self.current:
+            return
+        last = self.group.node.last_index
+        if last > self._last_seen:
+            self._last_seen = last
+            self.in_sync.grew(now, last)
+        self.in_sync.committed(now, self.group.node.commit_index)
+        applied = self.group.machine.applied_index
+        if self._overlay is not None:
+            self._overlay.applied(applied)
+        if self._shared_in_flight and applied >= self._shared_index:
+            self._commit_ticks, self._shared_in_flight = now - self._shared_at, False
+        if not len(self.pending_acks):
+            return
+        persisted = self.group.node.persisted_index
+        self.pending_acks.persisted(persisted, now)
+        self._end(Acks.LEADER, persisted, now)
+        self._end(Acks.QUORUM, applied, now)
+        if self.pending_acks.has_up_to(Acks.ALL, applied):
+            self._end(Acks.ALL, min(applied, self.in_sync.held_by_all(now)), now)
+
+    def _end(self, acks: Acks, index: LogIndex, now: Tick) -> None:
+        ack: Ack | None = None
+        for pending in self.pending_acks.reached(acks, index):
+            shares = ack is not None and ack.index == pending.index and not pending.duplicate and not ack.duplicate
+            ack = self._ack(pending, now, ack if shares else None)
+            pending.end(ack)
+
+    def _ack(self, pending: PendingAck, now: Tick, beside: Ack | None = None) -> Ack:
+        """`beside`: what is answered at this moment to another request that shares the entry."""
+        if beside is None:
+            node = self.group.node
+            replicas = nodes_of([voter for voter in self.group.voters() if node.match_index(voter) >= pending.index])
+            persisted_at = max(pending.proposed_at, self.pending_acks.persisted_at(pending.index, now))
+            sync_ms, replication_ms = persisted_at - pending.proposed_at, now - persisted_at
+        else:
+            replicas, sync_ms, replication_ms = beside.replicas, beside.sync_ms, beside.replication_ms
+        index = LogIndex(0) if pending.base_offset is None else pending.index
+        return Ack(
+            pending.base_offset, pending.count, pending.term, index, pending.wall_ms, replicas, pending.duplicate,
+            pending.queue_ms, sync_ms, replication_ms, pending.places,
+        )  # fmt: skip
+
+    def tick(self, now: Tick) -> None:
+        """Time has passed: waits may run out, and a replica that lags may leave the set that ALL waits for."""
+        self.progressed(now)
+        self.pending_acks.expire(now, self._committed())
+        self.accumulator.expire(now)
+
+    def deadline(self) -> Tick | None:
+        """When the next producer runs out of time, or what was accumulated is to be looked at again."""
+        times = (self.pending_acks.deadline(), self.accumulator.deadline, self.accumulator.look_at)
+        return min([at for at in times if at is not None], default=None)
+
+    def settled(self) -> bool:
+        """No producer waits, and every voter holds the whole log or has had the time to: nothing changes here by time
+        alone."""
+        node = self.group.node
+        return (
+            self.current
+            and not len(self.pending_acks)
+            and not len(self.accumulator)
+            and (self.in_sync.is_at_rest or all(node.match_index(v) >= node.last_index for v in self.group.voters()))
+        )
+
+    def lost(self) -> None:
+        """Leadership of this term is over."""
+        leader = self.group.node.leader
+        self.enlistments.void_all()
+        for append in self.accumulator.drain():
+            append.done(NotLeader("leadership was lost before the records were appended"))
+        self.pending_acks.lose_leadership(
+            "new leader unknown" if leader is None else f"node {leader.node} leads now", self._committed()
+        )
+
+    def _committed(self) -> LogIndex:
+        """Of what was appended in this term, the part that is surely committed. Once the term is over, an index alone
+        says nothing: another leader's entry may be there."""
+        return self.group.machine.applied_index if self.current else LogIndex(0)

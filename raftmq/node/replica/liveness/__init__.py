@@ -1,0 +1,1 @@
+"""Failure detection and elections: heartbeats between nodes, election timeouts and leader announcements."""

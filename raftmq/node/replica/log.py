@@ -1,0 +1,498 @@
+"""The end of a log, and how entries are put onto it: offsets, stamps and the chain of hashes."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import GroupId, LogIndex, Offset, Tick
+from raftmq.core.raft.types import Entry, EntryKind
+from raftmq.core.records.entry import CHAIN_START, CorruptEntry, LogEntry, chain_follows, seal
+from raftmq.core.records.membership import encode_membership
+from raftmq.node.interfaces import Anchor
+from raftmq.node.replica.hidden_offsets import HiddenOffsets
+
+if TYPE_CHECKING:
+    from raftmq.node.replica.replica import Replica
+
+MAX_DRIFT_MS = 60_000
+
+
+class LogClock:
+    """The two clocks that a leader writes into its log. State machines know no other time.
+
+    *Log tick*: the milliseconds for which the group has had a leader. It stands still while there is none, so whatever
+    is measured in it (producer expiry, leases) can only last longer than asked, never shorter. A new leader continues
+    it from the last entry, plus the time that it saw the previous leader lead after that (``LogEnd.start_term``).
+
+    *Wall stamp*: Unix milliseconds, never falling within a log. A term begins with the time that most nodes agree on
+    (``NodeHeartbeats.plausible_wall``), and goes on by the time that has passed since. Where the leader's own clock is
+    more than ``MAX_DRIFT_MS`` off that, the stamp does not follow the clock, and the event is counted. So one bad clock
+    does not move retention or schedules by hours, neither when it is set, nor when its node is elected.
+
+    Stamps for one leader's entries of one term, on top of the stamps of the last entry before it. `wall_ms`: the time
+    at the beginning, which must be believed.
+    """
+
+    def __init__(self, now: Tick, wall_ms: int, last_log_tick: int, last_wall_ms: int) -> None:
+        self._began = now
+        self._log_tick = last_log_tick
+        self._wall_began = wall_ms
+        self._last_wall = last_wall_ms
+        self.jumps = 0
+        """How often the wall clock was too far off to be believed."""
+
+    def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
+        """(log tick, wall stamp) of an entry made now."""
+        elapsed = max(0, now - self._began)
+        expected = self._wall_began + elapsed
+        if abs(wall_ms - expected) > MAX_DRIFT_MS:
+            self.jumps += 1
+            wall_ms = expected
+        self._last_wall = max(self._last_wall, wall_ms)
+        return self._log_tick + elapsed, self._last_wall
+
+
+NOOP_VERSION = 1
+MEMBERSHIP_VERSION = 1
+
+
+@frozen
+class Proposal:
+    """An entry that this node proposes: its place in the log is not known yet, so it is not sealed."""
+
+    version: int
+    count: int
+    inline: bytes
+    payload: bytes = b""
+    payload_crc: int | None = None
+    stamp: tuple[int, int] | None = None
+    """(log tick, wall stamp) where the proposer had to know them; None: those of the entry before."""
+
+    @property
+    def size(self) -> int:
+        return len(self.inline) + len(self.payload) + 80
+
+
+class _End(NamedTuple):
+    """What the next entry is sealed on."""
+
+    chain: bytes
+    offset: Offset
+    log_tick: int
+    wall_ms: int
+
+
+def _after(entry: LogEntry) -> _End:
+    return _End(entry.chain, entry.next_offset, entry.log_tick, entry.wall_ms)
+
+
+class LogEnd:
+    """Where one replica's log ends, sealed entries only; and the leader's clock for what comes next."""
+
+    def __init__(self, anchor: Anchor, last: LogEntry | None) -> None:
+        self._anchor = anchor
+        self._end = self._at(last)
+        self._clock: LogClock | None = None
+        self._earlier_jumps = 0
+        self._now = Tick(0)
+        self._stamp_seen: Tick | None = None
+        """When this process first had the log's newest log tick. The leader had stamped it by then."""
+        self._term_tick = 0
+        """The log tick at which the last term that this replica led began."""
+        self.checkpoints_from: int | None = None
+        """The same, if this process may have missed time before that term (``checkpoints``). None: it has led before,
+        or it is the log's first leader."""
+
+    def _at(self, last: LogEntry | None) -> _End:
+        if last is not None:
+            return _after(last)
+        anchor = self._anchor
+        return _End(anchor.chain, anchor.offset, anchor.log_tick, anchor.wall_ms)
+
+    @property
+    def offset(self) -> Offset:
+        """Of the next record."""
+        return self._end.offset
+
+    @property
+    def chain(self) -> bytes:
+        """Over every entry so far."""
+        return self._end.chain
+
+    @property
+    def clock_jumps(self) -> int:
+        """How often the wall clock was not believed, in all terms that this replica led."""
+        return self._earlier_jumps + (0 if self._clock is None else self._clock.jumps)
+
+    def set_clock(self, now: Tick) -> None:
+        """Set the local time at which the next entries are sealed."""
+        self._now = now
+        if self._stamp_seen is None:
+            self._stamp_seen = now
+
+    def start_term(self, now: Tick, wall_ms: int, led_until: Tick | None = None) -> None:
+        """This node leads from here on. The clock outlives the term: what was proposed in it is sealed with it.
+
+        An idle leader writes no entries, but its log tick runs. It stamped the last entry before this process had that
+        entry, and was still leading at `led_until`. So its log tick advanced by at least the time between the two, and
+        the new term begins that much later. Both ends are read from this node's monotonic clock, so no timer fires
+        early, whatever the wall clocks say. The term's first entry carries the result to the other replicas.
+        `led_until` is None if nothing is known of a previous leader.
+        """
+        self._earlier_jumps = self.clock_jumps
+        idle_ms = 0 if self._stamp_seen is None or led_until is None else max(0, led_until - self._stamp_seen)
+        self._term_tick = self._end.log_tick + idle_ms
+        self.checkpoints_from = self._term_tick if self._clock is None and self._end.chain != CHAIN_START else None
+        self._clock = LogClock(now, wall_ms, self._term_tick, self._end.wall_ms)
+
+    def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
+        """(log tick, wall stamp) for a draft made now. Leader only; drafts are proposed in the order stamped."""
+        assert self._clock is not None, "only a leader stamps entries"
+        return self._clock.stamp(now, wall_ms)
+
+    def seal(self, entry: Entry) -> LogEntry:
+        """The entry as it will lie on disk. Raises CorruptEntry where a leader's entry does not continue this log."""
+        payload = entry.payload
+        if isinstance(payload, LogEntry):
+            if payload.base_offset != self._end.offset or not chain_follows(self._end.chain, payload):
+                raise CorruptEntry(
+                    f"the leader's entry {entry.index} of term {entry.term} does not continue this replica's log: "
+                    "one of the two is damaged (chain hash or offset differs)"
+                )
+            sealed = payload
+        else:
+            sealed = self._seal_own(entry)
+        if sealed.log_tick != self._end.log_tick or sealed.kind is EntryKind.NOOP:
+            self._stamp_seen = self._now
+        self._end = _after(sealed)
+        return sealed
+
+    def _seal_own(self, entry: Entry) -> LogEntry:
+        """No clock is needed: who won an election and heard of a newer term in the same pass has never started one, and
+        left the first entry of its term, which has no stamp."""
+        draft = _draft(entry)
+        # Not the clock's newest stamp: entries that were stamped before may follow, and stamps never fall.
+        log_tick, wall_ms = draft.stamp or (self._end.log_tick, self._end.wall_ms)
+        if entry.kind is EntryKind.NOOP:
+            log_tick = max(log_tick, self._term_tick)
+        return seal(
+            previous_chain=self._end.chain,
+            index=entry.index,
+            term=entry.term,
+            kind=entry.kind,
+            version=draft.version,
+            base_offset=self._end.offset,
+            count=draft.count,
+            log_tick=log_tick,
+            wall_ms=wall_ms,
+            inline=draft.inline,
+            payload=draft.payload,
+            payload_crc=draft.payload_crc,
+        )
+
+    def trimmed(self, anchor: Anchor) -> None:
+        """The log begins after `anchor` now."""
+        self._anchor = anchor
+
+    def truncate(self, last: LogEntry | None) -> None:
+        """The log ends with `last` now; None: nothing is left of it."""
+        self._end = self._at(last)
+
+
+def _draft(entry: Entry) -> Proposal:
+    if isinstance(entry.payload, Proposal):
+        return entry.payload
+    if entry.kind is EntryKind.MEMBERSHIP:
+        assert entry.membership is not None
+        return Proposal(MEMBERSHIP_VERSION, 0, encode_membership(entry.membership))
+    assert entry.kind is EntryKind.NOOP, f"the core made an entry of kind {entry.kind!r}"
+    return Proposal(NOOP_VERSION, 0, b"")
+
+
+class EntryCache:
+    """A contiguous run of entries in memory. That of a replica ends at the log's end, and is what followers and tailing
+    consumers ask for again and again.
+
+    An entry must stay here until it can be read from the store, so ``evict`` takes the limit up to which that holds.
+    """
+
+    def __init__(self, next_index: LogIndex) -> None:
+        self._entries: list[LogEntry] = []
+        self._first = next_index
+        self.bytes = 0
+
+    @property
+    def first_index(self) -> LogIndex:
+        """Index of the oldest entry held; one past the log's end where none is."""
+        return self._first
+
+    @property
+    def next_index(self) -> LogIndex:
+        """After the newest entry held."""
+        return LogIndex(self._first + len(self._entries))
+
+    def append(self, entries: Sequence[LogEntry]) -> None:
+        assert entries[0].index == self.next_index, "the tail must stay contiguous"
+        self._entries.extend(entries)
+        self.bytes += sum(entry.size for entry in entries)
+
+    def truncate_from(self, index: LogIndex) -> None:
+        """Forget every entry at or after `index`."""
+        if index <= self._first:
+            self._entries.clear()
+            self._first = index
+            self.bytes = 0
+            return
+        gone = self._entries[index - self._first :]
+        del self._entries[index - self._first :]
+        self.bytes -= sum(entry.size for entry in gone)
+
+    def evict(self, budget: int, limit: LogIndex) -> None:
+        """Drop oldest entries, none above `limit`, until at most `budget` bytes are held."""
+        count = 0
+        held = self.bytes
+        for entry in self._entries:
+            if held <= budget or entry.index > limit:
+                break
+            held -= entry.size
+            count += 1
+        if count:
+            del self._entries[:count]
+            self._first = LogIndex(self._first + count)
+            self.bytes = held
+
+    def get(self, index: LogIndex) -> LogEntry | None:
+        position = index - self._first
+        return self._entries[position] if 0 <= position < len(self._entries) else None
+
+    def range(self, first: LogIndex, last: LogIndex, max_bytes: int) -> tuple[LogEntry, ...]:
+        """Entries from `first` to `last`, fewer when over `max_bytes` (at least one); empty if `first` is not here."""
+        start = first - self._first
+        if start < 0 or start >= len(self._entries):
+            return ()
+        taken = 0
+        end = start
+        stop = min(len(self._entries), last - self._first + 1)
+        while end < stop:
+            taken += self._entries[end].size
+            if taken > max_bytes and end > start:
+                break
+            end += 1
+        return tuple(self._entries[start:end])
+
+    def offset_at(self, wall_ms: int) -> Offset | None:
+        """First offset of what was appended at `wall_ms` or later, the log's end where nothing was; None if the tail
+        does not reach back so far."""
+        position = bisect_left(self._entries, wall_ms, key=lambda entry: entry.wall_ms)
+        if position == 0:
+            return None
+        return self._entries[position].base_offset if position < len(self._entries) else self._entries[-1].next_offset
+
+    @property
+    def first_offset(self) -> Offset | None:
+        """Of the oldest entry held; None where none is."""
+        return self._entries[0].base_offset if self._entries else None
+
+    def batches(self, offset: Offset, end: Offset, max_bytes: int) -> list[LogEntry] | None:
+        """Data entries from the one that holds `offset`, below `end`; None if the tail does not reach back so far."""
+        if not self._entries or self._entries[0].base_offset > offset:
+            return None
+        position = bisect_right(self._entries, offset, key=lambda entry: entry.next_offset)
+        found: list[LogEntry] = []
+        taken = 0
+        for entry in self._entries[position:]:
+            if entry.base_offset >= end:
+                break
+            if entry.kind is not EntryKind.DATA:
+                continue
+            taken += len(entry.payload) + len(entry.inline)
+            if taken > max_bytes and found:
+                break
+            found.append(entry)
+        return found
+
+
+class EntryCacheBudget:
+    """What the tails of all groups may hold together, in bytes. Who has had nothing to do for longest gives first."""
+
+    STEPS = 8
+    """So many groups are asked to give at one time, at most: what is not applied cannot go yet, however often."""
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._held: dict[GroupId, tuple[Replica, int]] = {}
+        """What each group held when it was looked at last; the longest idle first."""
+        self.total = 0
+
+    def used(self, group: Replica) -> None:
+        """`group` has had something to do."""
+        self._note(group)
+        steps = min(self.STEPS, len(self._held))
+        while self.total > self._limit and steps:
+            oldest, _ = next(iter(self._held.values()))
+            oldest.trim_tail(max(0, oldest.tail.bytes - (self.total - self._limit)))
+            self._note(oldest)
+            steps -= 1
+
+    def shrink(self, most: int) -> None:
+        """Bring all tails down to `most` bytes together, as far as the disks have what goes."""
+        for group, _ in list(self._held.values()):
+            if self.total <= most:
+                return
+            group.trim_tail(max(0, group.tail.bytes - (self.total - most)))
+            self._note(group)
+
+    def forget(self, group_id: GroupId) -> None:
+        """The group is gone."""
+        _, held = self._held.pop(group_id, (None, 0))
+        self.total -= held
+
+    def _note(self, group: Replica) -> None:
+        self.forget(group.id)
+        if held := group.tail.bytes:
+            self._held[group.id] = group, held
+            self.total += held
+
+
+EXTENTS_MAX = 256
+"""Extents of one log in memory. More are joined."""
+
+
+_OF_ALL = 32
+"""An extent is at most so small a part of the log, in bytes and in time: retention is as exact as that."""
+
+
+_OF_THE_REST = 4
+"""And of what is behind it: so exact is the depth of a partition, however short what is unread is beside the log."""
+
+
+@frozen
+class Extent:
+    """Consecutive entries."""
+
+    first_index: LogIndex
+    last_index: LogIndex
+    first_offset: Offset
+    """Of its first record."""
+    next_offset: Offset
+    """After its last record."""
+    size: int
+    """Bytes of rows and payloads."""
+    record_bytes: int
+    """Those of them that are of entries with records."""
+    first_wall_ms: int
+    last_wall_ms: int
+
+    def joined(self, after: Extent) -> Extent:
+        """This extent and the one `after` it as one."""
+        assert after.first_index == self.last_index + 1, f"{after} does not follow {self}"
+        return Extent(
+            self.first_index,
+            after.last_index,
+            self.first_offset,
+            after.next_offset,
+            self.size + after.size,
+            self.record_bytes + after.record_bytes,
+            self.first_wall_ms,
+            after.last_wall_ms,
+        )
+
+
+class Extents:
+    """The applied entries of one log that are still on disk. Applied ones only: they are never truncated."""
+
+    __slots__ = ("_extents", "hidden", "record_bytes", "restored_ms", "size")
+
+    def __init__(self) -> None:
+        self.restored_ms = 0
+        """When the cluster was restored from a backup; 0: it was not."""
+        self._extents: list[Extent] = []
+        self.size = 0
+        """Bytes of all of them."""
+        self.record_bytes = 0
+        """Those of entries with records."""
+        self.hidden = HiddenOffsets()
+
+    def __len__(self) -> int:
+        return len(self._extents)
+
+    def __iter__(self) -> Iterator[Extent]:
+        return iter(self._extents)
+
+    def __getitem__(self, position: int) -> Extent:
+        return self._extents[position]
+
+    def add(self, entry: LogEntry) -> None:
+        """`entry` has been applied. Its payload is not needed."""
+        size = entry.stored_bytes
+        record_bytes = size if entry.count else 0
+        offsets = entry.base_offset, entry.next_offset
+        self._extents.append(
+            Extent(entry.index, entry.index, *offsets, size, record_bytes, entry.wall_ms, entry.wall_ms)
+        )
+        self.size += size
+        self.record_bytes += record_bytes
+        self.hidden.add(entry)
+        if len(self._extents) > EXTENTS_MAX:
+            self._join()
+
+    def age_ms(self, extent: Extent, wall_ms: int) -> int:
+        """How long ago the newest record of `extent` was appended, or restored. The time between a backup and its
+        restore does not count: whatever removes old records would remove what was restored at once."""
+        return wall_ms - max(extent.last_wall_ms, self.restored_ms)
+
+    def drop_below(self, index: LogIndex) -> None:
+        """Entries below `index` are gone. An extent that reaches across it stays, as a whole."""
+        gone = 0
+        while gone < len(self._extents) and self._extents[gone].last_index < index:
+            self.size -= self._extents[gone].size
+            self.record_bytes -= self._extents[gone].record_bytes
+            gone += 1
+        if gone:
+            self.hidden.drop_below(self._extents[gone - 1].next_offset)
+        del self._extents[:gone]
+
+    def releasable(self, gone: int, needed_from: LogIndex, held_bytes_max: int) -> int:
+        """How many of the `gone` oldest extents may leave the disks. `needed_from`: the first entry that some replica
+        lacks, for which up to `held_bytes_max` are kept."""
+        held = 0
+        while gone > 0 and self._extents[gone - 1].last_index >= needed_from:
+            held += self._extents[gone - 1].size
+            if held > held_bytes_max:
+                break
+            gone -= 1
+        return gone
+
+    def _join(self) -> None:
+        """Join neighbours that together are small beside the log and beside what is behind them.
+
+        Sizes grow with the distance from the end, so that there are about as many as the log is long in powers of two.
+        Should that be too many, those near the end may be larger. Of those that are large beside the log, there are
+        fewer than 2 * 32 by their bytes and as many by their time.
+        """
+        larger = 0
+        while len(self._extents) > EXTENTS_MAX * 3 // 4:
+            self._extents = self._joined(larger)
+            larger += 1
+
+    def _joined(self, larger: int) -> list[Extent]:
+        """`larger`: how often what is behind an extent is doubled."""
+        first, *others = self._extents
+        newest, behind = self._extents[-1].last_wall_ms, self.size - first.size
+        size_max, span_max = self.size // _OF_ALL, (newest - first.first_wall_ms) // _OF_ALL
+        kept = [first]
+        for extent in others:
+            behind -= extent.size
+            size, span = kept[-1].size + extent.size, extent.last_wall_ms - kept[-1].first_wall_ms
+            after = newest - extent.last_wall_ms
+            if (
+                size <= min(size_max, (behind << larger) // _OF_THE_REST)
+                and span <= min(span_max, (after << larger) // _OF_THE_REST)
+            ):  # fmt: skip
+                kept[-1] = kept[-1].joined(extent)
+            else:
+                kept.append(extent)
+        return kept

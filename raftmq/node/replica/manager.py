@@ -1,0 +1,526 @@
+"""All replicas of one node: one pump, one batch for the disk, one frame per peer and round, one deadline heap.
+
+Synchronous, like the groups it holds. A driver (asyncio in production, virtual time in simulation) calls ``round``
+whenever ``wake`` asked for it, ``tick`` at ``next_deadline``, and reports what became durable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import replace
+from itertools import islice
+from random import Random
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import CONTROLLER_GROUP, BootCount, Generation, GroupId, LogIndex, NodeId, ReplicaId, Term, Tick
+from raftmq.core.raft.config import RaftConfig
+from raftmq.core.raft.messages import Heartbeat, HeartbeatReply, Message
+from raftmq.core.raft.types import Membership
+from raftmq.core.records.state import TopicKind
+from raftmq.node.interfaces import (
+    Channel,
+    Clock,
+    DiskLevel,
+    DropReplica,
+    Frame,
+    LeaderNotice,
+    PeerInfo,
+    PutNode,
+    PutReplica,
+    ReplicaRow,
+    Store,
+    Transport,
+    WriteOp,
+)
+from raftmq.node.replica.leader.partition_leader import PartitionLeader
+from raftmq.node.replica.liveness.early_messages import EarlyMessages
+from raftmq.node.replica.liveness.election_timeout import Patience
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, ReplicaTimers
+from raftmq.node.replica.liveness.leadership import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
+from raftmq.node.replica.log_maintenance import LogMaintenance
+from raftmq.node.replica.recovery import Opening, Recovering, ReplicaRebuilder, ReplicaTombstones
+from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.resources import accepts_message
+from raftmq.node.replica.rounds import LinkFlowControl, ReadOrder, ReadResult, Round, RoundOutput
+from raftmq.node.replica.rows import fresh_row, next_generation, not_installing_row
+from raftmq.node.replica.snapshots.install import SnapshotInstaller
+
+AT_ONCE = 200
+
+
+class Worklist:
+    """Groups with something to do, in order of their arrival; a limited number of them are looked at in a round.
+
+    After the death of a node, or when a large topic is created, thousands have work at once. In a single round
+    everything else would wait for longer than leaders may be silent, heartbeats too. `wake`: have another round made.
+    """
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self._wake = wake
+        self._waiting: dict[GroupId, None] = {}
+
+    def add(self, *group_ids: GroupId) -> None:
+        """These have something to do."""
+        if group_ids:
+            self._waiting.update(dict.fromkeys(group_ids))
+            self._wake()
+
+    def discard(self, group_id: GroupId) -> None:
+        """The group is gone."""
+        self._waiting.pop(group_id, None)
+
+    def take(self) -> list[GroupId]:
+        """Groups for this round, by number. The others are for the next one."""
+        first = list(islice(self._waiting, AT_ONCE))
+        for group_id in first:
+            del self._waiting[group_id]
+        if self._waiting:
+            self._wake()
+        return sorted(first)
+
+
+@frozen
+class ReplicaSettings:
+    """Knobs of the shell, in milliseconds and bytes."""
+
+    raft: RaftConfig
+    replica_lag_max: int = 2000
+    tail_bytes: int = 64 * 1024 * 1024
+    """For the newest entries of all groups together."""
+    flush_interval: int = 500
+    """How often derived state is written where no entry takes it along."""
+    held_bytes_max: int = 64 * 1024 * 1024
+    """What a log keeps below its first record for replicas that are behind; beyond it they need a snapshot."""
+    restored_ms: int = 0
+    """When the cluster was restored from a backup, by the wall clock; 0: it was not. See ``Extents.age_ms``."""
+
+    def raft_of(self, group: GroupId) -> RaftConfig:
+        """Every node waits for commits of the controller's group, so its followers are notified at once."""
+        return replace(self.raft, commit_notify_delay=0) if group == CONTROLLER_GROUP else self.raft
+
+
+class ReplicaManager:
+    """See the module docstring. Methods that take ``now`` from the clock are called on one thread only."""
+
+    def __init__(
+        self,
+        me: ReplicaId,
+        settings: ReplicaSettings,
+        store: Store,
+        transport: Transport,
+        clock: Clock,
+        rng: Random,
+        wake: Callable[[], None],
+        events: ReplicaEvents,
+    ) -> None:
+        self.me = me
+        self.barriers = Barriers()
+        self.heartbeats = NodeHeartbeats(self._local_term)
+        self.restored_ms = settings.restored_ms
+        self._settings, self._store, self._transport = settings, store, transport
+        self._links = LinkFlowControl(transport.has_room)
+        self._clock, self._rng = clock, rng
+        self._wake, self.events = wake, events
+        self._leading = LeaderTable(me.node, clock, self.heartbeats, self.barriers, events, settings.replica_lag_max)
+        self._hosted: dict[GroupId, Replica] = {}
+        self._dirty = Worklist(wake)
+        self._touch = self._dirty.add
+        self.patience = Patience(settings.raft, self.heartbeats)
+        self._deadlines = ReplicaTimers(self._hosted, self.heartbeats, clock, self._touch, settings.raft, self.patience)
+        self._watched: set[GroupId] = set()
+        self._written_to: set[GroupId] = set()
+        """Groups that have had a round since ``unwritten`` found all their entries on the disk."""
+        self._early = EarlyMessages()
+        self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.patience.with_leader(None))
+        self.maintenance = LogMaintenance(self._hosted, self.heartbeats, clock.tick(), settings)
+        self._pending = Round(0)
+        """What was to be written since the last round, in the order of its making: rows follow from the ones before."""
+        self._rounds = 0
+        rows = store.replicas()
+        self._next_generation = next_generation(rows)
+        self.tombstones = ReplicaTombstones(store, self)
+        self.installer = SnapshotInstaller(self)
+        self.rebuilder = ReplicaRebuilder(self)
+        self.recovering = Recovering(self)
+        for found in rows:
+            row, ops = not_installing_row(found)  # a snapshot that an earlier process did not finish
+            self.write(ops)
+            self._open(row)
+
+    # -- groups ----------------------------------------------------------------------------------------------------
+
+    @property
+    def groups(self) -> dict[GroupId, Replica]:
+        """Every replica on this node, by group."""
+        return dict(sorted(self._hosted.items()))
+
+    def group(self, group_id: GroupId) -> Replica | None:
+        return self._hosted.get(group_id)
+
+    @property
+    def newest_term(self) -> Term:
+        """The highest that any replica on this disk is in, or was in when it was removed."""
+        return max([self.tombstones.newest_term, *(group.node.term for group in self._hosted.values())])
+
+    @property
+    def leaders(self) -> dict[GroupId, LeaderNotice]:
+        """The newest notice of each group that this node has heard of."""
+        return self._leading.known
+
+    @property
+    def led(self) -> Mapping[GroupId, Replica]:
+        """What this node leads, in no order: for upkeep, which need not look at what it only follows."""
+        return self._leading.led
+
+    @property
+    def coordinated(self) -> Mapping[GroupId, Replica]:
+        """What this node leads beside the partitions of users, of which there may be thousands."""
+        return self._leading.coordinated
+
+    @property
+    def on_coordinating(self) -> list[Callable[[], None]]:
+        """Are called whenever ``coordinated`` has gained a group."""
+        return self._leading.on_coordinating
+
+    @property
+    def leader_news(self) -> int:
+        """Another number whenever another leader, or in-sync set, of any group is known."""
+        return self._leading.news
+
+    def unwritten(self) -> list[Replica]:
+        """The replicas that are led here, and have entries that this node's disk has not."""
+        led = (group for group_id in sorted(self._written_to) if (group := self._leading.led.get(group_id)))
+        behind = [group for group in led if group.node.persisted_index != group.node.last_index]
+        self._written_to = {group.id for group in behind}
+        return behind
+
+    def leadership(self, group_id: GroupId) -> PartitionLeader | None:
+        """Of a group that this node leads."""
+        return group.leadership if (group := self._hosted.get(group_id)) else None
+
+    def create(
+        self, group_id: GroupId, membership: Membership, eager: bool, is_new: bool = False,
+        kind: TopicKind = TopicKind.RECORDS,
+    ) -> Replica:  # fmt: skip
+        """A new replica with the group's first configuration. ``eager``: it is the one that should lead. ``is_new``:
+        this disk surely never had a replica of the group; otherwise, if it has lost rows, it may have."""
+        assert group_id not in self._hosted, f"group {group_id} has a replica here already"
+        lost = None if is_new else self._store.identity.lost
+        row = fresh_row(group_id, self.new_generation(), membership, lost, self.tombstones.term(group_id), kind)
+        self.write([PutReplica(row)], must_sync=True)
+        group = self._open(row, is_new=True)
+        if eager:
+            self.elections.add(group_id, self._clock.tick())
+        for message in self._early.take(group_id):
+            self._step(group_id, message, self._clock.tick())
+        return group
+
+    def drop(self, group_id: GroupId, lives_on: bool = True) -> None:
+        """Remove a replica and its data. Where the group ``lives_on`` without this node, calls are still handed on to
+        its leader, and what the replica promised is kept."""
+        group = self._remove(group_id)
+        if lives_on:
+            self.tombstones.left(group_id, group.node.term)
+        self.write([DropReplica(group_id, generation) for generation in group.generations], must_sync=True)
+
+    def forget(self, deleted: Collection[GroupId]) -> None:
+        """Nothing will be asked of these groups any more: who leads them, and what replicas of them promised."""
+        self.tombstones.forget(deleted)
+        for group_id in deleted:
+            self.leaders.pop(group_id, None)
+
+    def _remove(self, group_id: GroupId) -> Replica:
+        group = self._hosted.pop(group_id)
+        self._leading.end(group)
+        group.halt("the replica was removed from this node")
+        self.elections.forget(group_id)
+        for known in (self._dirty, self._watched, self._written_to):
+            known.discard(group_id)
+        self.maintenance.dropped(group_id)
+        self._deadlines.forget(group_id)
+        self.heartbeats.term_changed(group_id)
+        self.installer.dropped(group_id)
+        return group
+
+    def new_generation(self) -> Generation:
+        self._next_generation = Generation(self._next_generation + 1)
+        return Generation(self._next_generation - 1)
+
+    def _open(self, row: ReplicaRow, is_new: bool = False) -> Replica:
+        settings, rng, now = self._settings.raft_of(row.group), Random(self._rng.getrandbits(64)), self._clock.tick()
+        opening = Opening(self, self._store, settings, rng, now)
+        group = opening.create(row) if is_new else opening.open_or_replace(row)
+        self._hosted[group.id] = group
+        if group.halted is not None:
+            self._leading.changed(group)
+        self.heartbeats.term_changed(group.id)
+        self._touch(group.id)
+        return group
+
+    def _local_term(self, group_id: GroupId) -> Term | None:
+        group = self._hosted.get(group_id)
+        return None if group is None or group.halted is not None else group.node.term
+
+    # -- one pass --------------------------------------------------------------------------------------------------
+
+    def touch(self, group_id: GroupId) -> None:
+        """Something of this group changed: look at it in the next round."""
+        if group_id in self._hosted:
+            self._touch(group_id)
+
+    def write(
+        self, ops: Iterable[WriteOp], written: Callable[[], None] | None = None, *, must_sync: bool = False
+    ) -> None:
+        """Put `ops` into the next round. `written` is called when that is written, or (`must_sync`) durable."""
+        pending = self._pending
+        pending.ops.extend(ops)
+        pending.must_sync = pending.must_sync or must_sync
+        if written is not None:
+            pending.written.append(written)
+        self._wake()
+
+    def write_node(self, row: PutNode, durable: Callable[[], None]) -> None:
+        """Put a row of the node into the next round; ``durable`` is called once it is that."""
+        self.write([row], durable, must_sync=True)
+
+    def round(self) -> tuple[Round | None, list[ReadOrder]]:
+        """Every group with work yields its orders. Frames leave at once; the rest is for the caller to execute."""
+        now = self._clock.tick()
+        wall_ms = self.heartbeats.plausible_wall(now, self._clock.wall_ms())
+        self._rounds += 1
+        outbox = RoundOutput(self._rounds, self._links)
+        pending, self._pending = self._pending, Round(0)
+        outbox.round.ops.extend(pending.ops)
+        outbox.round.written.extend(pending.written)
+        outbox.round.must_sync = pending.must_sync
+        self._touch(*self.elections.hold_next(now), *self._links.next())
+        for group_id in self._dirty.take():
+            group = self._hosted.get(group_id)
+            if group is not None:
+                group.advance(now, wall_ms, outbox)
+                self._written_to.add(group_id)
+                self.maintenance.tails.used(group)
+                self._deadlines.reschedule(group)
+                if group.is_damaged and (row := self.rebuilder.look(group)) is not None:
+                    self._remove(group_id)
+                    self._open(row)
+        for node, channel, frame in outbox.frames():
+            self._transport.send(node, channel, frame)
+        if self._leading.has_notices:
+            notices = self._leading.take_notices()
+            for node in self.heartbeats.nodes:
+                self._transport.send(node, Channel.RAFT, notices)
+        return (None if outbox.round.is_empty else outbox.round), outbox.reads
+
+    def persisted(self, done: Round) -> None:
+        """`done` and every round before it are durable (or, where it need not be synced, written)."""
+        for mark in done.marks:
+            group = self._hosted.get(mark.group)
+            if group is None or group.generation != mark.generation:
+                continue
+            group.persisted(mark.term, mark.index)
+            self._progress(group)
+        outbox = RoundOutput(0, self._links)
+        of = {mark.group: mark.generation for mark in done.marks}
+        for node, message in done.after:
+            group = self._hosted.get(message.group)
+            # A replica that was dropped and created anew must not answer for the one before.
+            if group is not None and group.halted is None and group.generation == of[message.group]:
+                outbox.send(node, message)
+        for node, channel, frame in outbox.frames():
+            self._transport.send(node, channel, frame)
+        for group_id, generation in done.installed:
+            if (group := self._hosted.get(group_id)) is not None and group.row.generation == generation:
+                group.switched()
+                self._touch(group_id)
+        for written in done.written:
+            written()
+
+    def read_done(self, result: ReadResult) -> None:
+        """What ``round`` ordered from disk."""
+        if (group := self._hosted.get(result.order.group)) and group.generation == result.order.generation:
+            group.read_done(result.order, result.entries)
+            self._touch(result.order.group)
+
+    def read_failed(self, order: ReadOrder, reason: str) -> bool:
+        """What ``round`` ordered cannot be read. True if the replica was halted, False if it had gone meanwhile."""
+        if (group := self._hosted.get(order.group)) is None or group.generation != order.generation:
+            return False
+        self._touch(order.group)
+        return group.read_failed(order, reason)
+
+    # -- time ------------------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> Tick:
+        """When ``tick`` must be called next."""
+        return self._deadlines.nearest(min(self.patience.next_beat, self.maintenance.deadline()))
+
+    def tick(self) -> None:
+        """Time has passed."""
+        now = self._clock.tick()
+        is_beat = self.patience.beats(now)  # first: a node that was late must not take the others for silent
+        self._deadlines.tick(now)
+        if is_beat:
+            self._beat(now)
+        if ops := self.maintenance.flush(now):
+            self.write(ops)
+        self.installer.sweep()
+        self._touch(*self.maintenance.propose(now, self._clock.wall_ms()))
+
+    def _beat(self, now: Tick) -> None:
+        wall_ms = self._clock.wall_ms()
+        for node in self.heartbeats.nodes:
+            beat, ack = None, self.heartbeats.deferred_ack(node)
+            if self.patience.may_beat(node, now):
+                beat = self.heartbeats.beat(node, wall_ms)
+                self.patience.asked(node, beat.sequence, now)
+            if beat is not None or ack is not None:
+                self._transport.send(node, Channel.RAFT, Frame(heartbeat=beat, heartbeat_ack=ack))
+        self._deadlines.wake_silent(now)
+        self._early.expire()
+        for group_id in sorted(self._watched):
+            group = self._hosted[group_id]
+            if group.leadership is None or group.leadership.settled():
+                self._watched.discard(group_id)
+            self._refresh(group, now)
+        self._touch(*self.elections.ask_again(now), *self._links.next())
+
+    # -- other nodes -----------------------------------------------------------------------------------------------
+
+    def set_nodes(self, nodes: list[NodeId]) -> None:
+        """The nodes of the cluster, this one among them or not."""
+        peers = [node for node in nodes if node != self.me.node]
+        if sorted(peers) == self.heartbeats.nodes:
+            return
+        self.heartbeats.set_peers(peers)
+        for group in self._hosted.values():
+            self._leading.vouch(group)  # a new node does not know yet what is led here
+
+    def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
+        now = self._clock.tick()
+        restarted = self.heartbeats.heard(peer, now)
+        if self.heartbeats.is_outdated(peer, now):
+            return
+        if restarted:
+            self._forget(peer.node, now, is_new_process=True)
+        source = ReplicaId(peer.node, peer.store)
+        if frame.heartbeat is not None:
+            sender = self.heartbeats.peer(peer.node)
+            before = sender.disk, sender.is_leaving
+            ack, new_terms = self.heartbeats.on_heartbeat(peer, frame.heartbeat)
+            for group_id, term in new_terms:
+                self._step(group_id, Heartbeat(source, self.me, term, LogIndex(0)), now)
+            if not self.heartbeats.defer_ack(peer, frame.heartbeat, ack):
+                self._transport.send(peer.node, Channel.RAFT, Frame(heartbeat_ack=ack))
+            if (sender.disk, sender.is_leaving) != before:  # how far to count on it
+                self._watched.update(self._leading.led)
+                self._touch(*self._leading.led)
+                for group_id in sorted(self._leading.led):
+                    self._refresh(self._hosted[group_id], now)
+        if frame.heartbeat_ack is not None:
+            self.patience.answered(peer.node, frame.heartbeat_ack.sequence, now)
+            for group_id, term in self.heartbeats.on_ack(peer, frame.heartbeat_ack, now):
+                self._step(group_id, HeartbeatReply(source, self.me, term), now)
+        for addressed in frame.messages:
+            if addressed.message.source != source:
+                continue
+            if addressed.group in self._hosted:
+                self._step(addressed.group, addressed.message, now)
+            else:
+                self._early.keep(addressed.group, addressed.message)
+        for notice in frame.notices:
+            self._leading.learn(notice)
+
+    def _step(self, group_id: GroupId, message: Message, now: Tick) -> None:
+        group = self._hosted.get(group_id)
+        if group is not None and accepts_message(self.heartbeats.disk, message):
+            group.step(message, now)
+            if group.leadership is None:
+                self._touch(group_id)  # a vote that was refused may also have brought its deadline forward
+            else:
+                self._progress(group)
+
+    def _progress(self, group: Replica) -> None:
+        """Have the next round look at the group if there is anything to do. Producers are answered without one. While
+        elections wait for a slot, each input has a round made: it may have ended another one."""
+        if group.needs_round or self.elections.has_waiting:
+            self._touch(group.id)
+        elif group.leadership is not None:
+            self._leading.progressed(group)
+            if self._leading.has_notices:
+                self._wake()
+
+    def on_peer_up(self, node: NodeId, channel: Channel) -> None:
+        """A stream to `node` is new: frames before it may be lost, and it may know nothing of what we lead."""
+        self.heartbeats.reached(node)
+        if channel is Channel.RAFT:
+            self.patience.connected(node)
+        self._forget(node, self._clock.tick(), is_new_process=False)
+        if channel is Channel.RAFT and (mine := self._leading.mine()) is not None:
+            self._transport.send(node, Channel.RAFT, mine)
+
+    def _forget(self, node: NodeId, now: Tick, is_new_process: bool) -> None:
+        """What was sent to `node` may not have arrived: every replica there is probed anew."""
+        self._early.clear()
+        for group_id, group in self._hosted.items():
+            members = [member for member in group.node.membership.all if member.node == node]
+            for member in sorted(members):
+                group.forget_member(member, is_new_process)
+                self._refresh(group, now)
+                self._touch(group_id)
+
+    def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
+        """Proof that the process is gone: its followers need not wait for a timeout."""
+        now = self._clock.tick()
+        if not self.heartbeats.lost(node, boot, now):
+            return
+        self._early.clear()
+        for group_id, group in sorted(self._hosted.items()):
+            leader = group.node.leader
+            if leader is not None and leader.node == node:
+                group.node.leader_lost(now, group_id)
+                self._touch(group_id)
+            elif group.leadership is not None:
+                self._refresh(group, now)
+                self._touch(group_id)
+
+    # -- leadership ------------------------------------------------------------------------------------------------
+
+    def leadership_changed(self, group: Replica) -> None:
+        """Its role, term or leader is another, or it has halted. Called before anything of the change leaves."""
+        self.elections.entered(group)
+        if self._hosted.get(group.id) is group:
+            if self._leading.changed(group):
+                self._watched.add(group.id)
+                self.maintenance.leads(group.id)
+            self.events.group_progressed(group)
+
+    def progressed(self, group: Replica) -> None:
+        """Something was persisted, committed, applied or acknowledged."""
+        if self._hosted.get(group.id) is not group:
+            return
+        if group.leadership is not None:
+            self._leading.progressed(group)
+            if not group.leadership.settled():
+                self._watched.add(group.id)
+        self.maintenance.progressed(group)
+        self.barriers.progressed(group)
+        self.events.group_progressed(group)
+
+    def campaign_allowed(self, group: Replica) -> bool:
+        """Whether it may ask for votes now. If not, ``elections`` says when."""
+        return self.elections.campaign_allowed(group, self._clock.tick())
+
+    def takes_records(self, node: NodeId) -> bool:
+        """Whether there is room for them on the disk of `node`, as far as is known."""
+        return self.heartbeats.peer(node).disk is not DiskLevel.FULL
+
+    def _refresh(self, group: Replica, now: Tick) -> None:
+        """The in-sync set of a group that is led here may be another."""
+        self._leading.tick(group, now)
+        if self._leading.has_notices:
+            self._wake()
+
+    def silence(self, node: NodeId) -> int:
+        """Milliseconds since `node` was heard last; 0 for this node."""
+        return 0 if node == self.me.node else self.heartbeats.silence(node, self._clock.tick())

@@ -1,0 +1,591 @@
+"""One queue group in one partition that is led here: its calls, and who gets which messages.
+
+    receive ──> pending ──grant──> log ──applied──> lease ──read──> deliveries
+                   ^                                  └─unreadable: parked; too large: released
+    records ──enqueue, ahead of demand──> log ──> ready
+
+Calls are served in order of arrival. What is ready is known from the applied state, less what grants in flight may
+take of it. A call is served by all that was committed when it arrived (its *horizon*): it is not granted anything while
+a priority may be among unseen records, or a record that is too old or too many among ready ones, and not answered with
+nothing before the group has looked that far. Only a backlog that takes longer than PATIENCE_S is not waited for.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import replace
+from math import ceil, floor, inf
+from typing import TYPE_CHECKING
+
+import structlog
+
+from raftmq.common.ids import Offset, QueueId, Tick
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.partition.queues import commands
+from raftmq.core.partition.queues.commands import (
+    GRANT_MAX,
+    Configure,
+    Grant,
+    Granted,
+    QueueAnswer,
+    QueueOp,
+    Refused,
+    Settle,
+    SettleKind,
+    Status,
+)
+from raftmq.core.partition.queues.group import QueueCounter, QueueGroup
+from raftmq.core.partition.queues.records import Processed
+from raftmq.errors import (
+    DeadlineExceeded,
+    LeadershipLost,
+    LeaseExpired,
+    NotLeader,
+    NotReady,
+    OffsetOutOfRange,
+    Outcome,
+    QueuePaused,
+    RaftmqError,
+)
+from raftmq.node.replica.leader.append import Ack
+from raftmq.node.replica.leader.partition_leader import AlreadyProcessed
+from raftmq.node.replica.queues import peek, settling
+from raftmq.node.replica.queues.lookahead import Lookahead
+from raftmq.node.replica.queues.pending_receives import NOTHING, PendingReceive, still_leased
+from raftmq.node.replica.queues.requests import (
+    Delivery,
+    GroupDepth,
+    PublishRequest,
+    Received,
+    ReceiveRequest,
+    SettleRequest,
+    by_lease,
+)
+from raftmq.node.replica.queues.scope import LeaseScope
+from raftmq.node.replica.queues.settings import age_of, settings_of
+from raftmq.node.replica.queues.sweeper import Sweeper
+from raftmq.node.replica.queues.worker_line import WorkerLine
+
+if TYPE_CHECKING:
+    from raftmq.node.replica.queues.queue_leader import QueueLeader
+
+_log = structlog.get_logger(__name__)
+
+PATIENCE_S = 3.0
+HELD_MS = 250
+"""A call that waits for an enqueue or a sweep is looked at again after so long at the latest: that may have failed."""
+GRANT_TIMEOUT_MS = 5_000
+"""How long a call waits for its grant to be committed, besides its wait for messages."""
+PAUSED_RETRY_MS = 1_000
+UNREADABLE = "UNREADABLE"
+"""Why a record is parked whose batch is not what its header says."""
+
+
+class QueueGroupLeader:
+    """See the module docstring. Every call raises NotLeader where leadership ends before anything was done."""
+
+    def __init__(self, leader: QueueLeader, record: QueueGroupRecord) -> None:
+        self.leader = leader
+        self.queue = QueueId(record.id)
+        self.record = record
+        self._states = leader.machine.queues.groups
+        self._scope = LeaseScope(leader.settings_context().cluster_id, self.queue)
+        self._pending: deque[PendingReceive] = deque()
+        self._granted: dict[PendingReceive, None] = {}
+        """Calls with a grant in flight."""
+        self._granting = 0
+        """Records that these may take."""
+        self.lookahead = Lookahead(self)
+        self.sweeper = Sweeper(self)
+        self._line: WorkerLine | None = None
+        self._is_held = False
+        """The first call that could be served waits for an enqueue or a sweep."""
+        self._told = (0, 0)
+        """How many records had been parked, and the version of the settings, when dead letters were last reported."""
+        self._is_configuring = False
+        self._breaker: tuple[int, int] | None = None
+        """Until when it was open, and how often it had opened, at the last call of ``log_breaker``."""
+        self._closed: RaftmqError | None = None
+        """Why pending calls get nothing any more."""
+
+    @property
+    def state(self) -> QueueGroup | None:
+        """As applied here; None: the partition does not know the group yet."""
+        return self._states.get(self.queue)
+
+    @property
+    def is_watched(self) -> bool:
+        """Whether what time brings is applied on time, and not within a second: somebody may be waiting for it."""
+        settings = self.record.settings
+        return bool(
+            settings.message_ttl_ms or settings.at_expiry == "park" or settings.drops_exactly
+            or settings.has_dead_letters or settings.single_active_worker
+        )  # fmt: skip
+
+    def update(self, record: QueueGroupRecord) -> None:
+        """Take over the settings of `record`, if they are newer."""
+        if record.version > self.record.version:
+            self.record, self._closed = record, None
+            if record.settings.paused:
+                self.close(self._paused())
+            self.leader.wake()
+
+    def _paused(self) -> QueuePaused:
+        return QueuePaused(f"group {self.record.name} is paused", field="group", retry_after_ms=PAUSED_RETRY_MS)
+
+    # -- receive -----------------------------------------------------------------------------------------------------
+
+    async def receive(self, request: ReceiveRequest) -> Received:
+        """Lease messages as soon as there are some; none after ``request.wait_ms``.
+
+        A caller that is cancelled releases what it was about to get. A repeated call (``request.attempt_id``) gets the
+        messages of the first one, or waits in its place. Raises QueuePaused.
+        """
+        if request.leaves:
+            self._leave(request.worker)
+            return Received(b"", 0, 0, [], self.ready)
+        loop, retries = asyncio.get_running_loop(), self.leader.receive_retries
+        arrived = loop.time()
+        if request.reuses_id:
+            retries.forget_spent(self.queue, request.attempt_id, self.state, self.leader.stamp()[0])
+        pending = retries.repeat(self.queue, request.attempt_id) if request.attempt_id else None
+        is_repeated = pending is not None
+        if pending is None:
+            if self.record.settings.paused:
+                raise self._paused()
+            pending = self.add_call(request)
+            if request.attempt_id:
+                retries.add(self.queue, request.attempt_id, pending)
+        answer = pending.answer
+        timer = loop.call_later(request.wait_ms / 1000, self.end_wait, pending) if request.wait_ms else None
+        if timer is None:
+            self.end_wait(pending)
+        try:
+            granted, secret = await _granted(answer, request.wait_ms + GRANT_TIMEOUT_MS)
+            if is_repeated:
+                granted = still_leased(self.state, granted, secret, self.leader.stamp()[0])
+            deliveries = await self._deliver(granted, secret, pending.request.bytes)
+        except BaseException as error:
+            if pending.answer is answer:  # else a repetition has taken over the call
+                self._abandon(pending)
+                if not isinstance(error, asyncio.CancelledError):
+                    retries.forget(self.queue, request.attempt_id, pending)
+            raise
+        finally:
+            if timer is not None:
+                timer.cancel()
+        waited_ms = floor((pending.proposed - arrived) * 1000)  # below 0: the lease is older than this call
+        lease_ms = max(0, pending.request.lease_ms + min(0, waited_ms))
+        return Received(secret, lease_ms, max(0, waited_ms), deliveries, self.ready)
+
+    @property
+    def ready(self) -> int:
+        """Messages that are ready or unseen."""
+        state, hidden = self.state, self.leader.extents.hidden
+        return 0 if state is None else state.ready + hidden.visible(state.frontier, self.leader.next_offset)
+
+    def _leave(self, worker: str) -> None:
+        """The calls of a worker end with nothing, also those with a grant in flight, and it loses its place."""
+        for call in [*self._pending, *self._granted]:
+            if call.request.worker == worker and not call.is_abandoned:
+                self._abandon(call)
+                call.answer.set_result((NOTHING, b""))
+        if (line := self._update_line()) is not None:
+            line.leave(worker)
+        self.leader.wake()
+
+    async def ack_and_receive(self, acks: SettleRequest, request: ReceiveRequest) -> tuple[list[Status], Received]:
+        """Both, as one entry of the log if there are messages: the two are proposed in the same pass. If the first
+        fails, the second releases what it was about to get."""
+        settling, receiving = asyncio.ensure_future(self.settle(acks)), asyncio.ensure_future(self.receive(request))
+        try:
+            return await asyncio.gather(settling, receiving)
+        finally:
+            receiving.cancel()
+
+    def add_call(self, request: ReceiveRequest) -> PendingReceive:
+        """Let a call wait behind those that are pending."""
+        loop, leader = asyncio.get_running_loop(), self.leader
+        now = loop.time()
+        pending = PendingReceive(request, loop.create_future(), now, leader.next_offset, leader.stamp()[1], now)
+        self._pending.append(pending)
+        self.leader.wake()
+        return pending
+
+    def end_wait(self, pending: PendingReceive) -> None:
+        """The call gets what is in flight for it, or nothing."""
+        pending.is_due = True
+        self.leader.wake()
+
+    def end_waits(self) -> None:
+        """All calls that wait get what is in flight for them, or nothing."""
+        for pending in self._pending:
+            self.end_wait(pending)
+
+    def _abandon(self, pending: PendingReceive) -> None:
+        pending.is_abandoned = True
+        answer = pending.answer
+        if pending in self._pending:
+            self._pending.remove(pending)
+            self.leader.wake()
+        elif answer.done() and not answer.cancelled() and answer.exception() is None:
+            granted, secret = answer.result()
+            self._release(granted, secret, granted.offsets)
+
+    async def _deliver(self, granted: Granted, secret: bytes, max_bytes: int) -> list[Delivery]:
+        """The messages of a lease, in order. Those beyond `max_bytes` are released; those of a batch that cannot be
+        read are parked, because another delivery would change nothing. A record that the log has no longer was taken
+        from the lease (it would be held otherwise): by a seek, or because the lease is over."""
+        deliveries: list[Delivery] = []
+        unreadable: list[int] = []
+        offsets = iter(granted.offsets)
+        again, lease, records = granted.again, granted.lease, self.leader.records
+        batch, base, after = None, 0, 0
+        for offset in offsets:
+            if batch is None or not base <= offset < after:
+                try:
+                    batch = await records.at(Offset(offset))
+                except OffsetOutOfRange:
+                    batch = None
+                    continue
+                if batch is None:
+                    raise NotLeader("a record that was granted is not here: leadership has moved on")
+                base, after = batch.base_offset, batch.next_offset
+            if not batch.is_readable:
+                unreadable.append(offset)
+                continue
+            attempt, failures = again.get(offset, (1, 0))
+            record = batch.records[offset - base]
+            first_ms = granted.wall_ms if attempt == 1 else granted.first_ms.get(offset, 0)
+            deliveries.append(Delivery(lease, offset, record, attempt, failures, batch.wall_ms, first_ms))
+            # Not the mean size of its batch: several large ones would exceed what a client takes.
+            max_bytes -= record.ByteSize()
+            if max_bytes <= 0:
+                break
+        if unreadable:
+            error = "the batch is broken"
+            self._submit(Settle(self.queue, lease, secret, SettleKind.PARK, unreadable, reason=UNREADABLE, error=error))
+        self._release(granted, secret, list(offsets))
+        return deliveries
+
+    def _release(self, granted: Granted, secret: bytes, offsets: Sequence[int]) -> None:
+        """Give back what no caller has got."""
+        if offsets:
+            op = Settle(self.queue, granted.lease, secret, SettleKind.RELEASE, list(offsets))
+            self._submit(replace(op, undelivered=self.leader.settings_context().has_sweeps))
+
+    def _submit(self, op: QueueOp) -> None:
+        self.leader.submit(op, lambda _: None)
+
+    # -- settle ------------------------------------------------------------------------------------------------------
+
+    async def settle(self, request: SettleRequest) -> list[Status]:
+        """What became of each message."""
+        tokens, leases = request.tokens, self._scope.without_foreign(by_lease(request.tokens), self.state)
+        if request.undelivered and not self.leader.settings_context().has_sweeps:
+            request = replace(request, undelivered=False)
+        answers = await self.leader.execute_all(request.ops(self.queue, leases), request.timeout_ms)
+        statuses = settling.statuses_of(len(tokens), leases, answers)
+        if Status.DUPLICATE in statuses and self.state is not None:
+            settling.repeat_answers(self.state, request, statuses)
+        return statuses
+
+    async def publish(self, request: PublishRequest) -> Ack | list[int]:
+        """Acknowledge messages and append a batch, as one entry. Returns instead which of the messages have a processed
+        key that was known before, if any have: those are acknowledged then, and nothing else has happened.
+
+        Raises LeaseExpired (nothing has happened), DeadlineExceeded, and what refuses records. A request that waits for
+        room in the partition delays no other, and has no lease extended.
+        """
+        leader, acks, keys = self.leader, request.acks, request.acks.processed_keys
+        deadline = Tick(leader.clock.tick() + acks.timeout_ms)
+        append = replace(request.append, settled=acks.ops(self.queue, by_lease(acks.tokens)))
+        try:
+            return await leader.partitions.append(
+                leader.partition, append, acks.timeout_ms, lambda propose: leader.append_when_idle(propose, deadline)
+            )
+        except AlreadyProcessed as known:
+            found = [position for position, key in enumerate(keys) if key in known.keys]
+        processed = self._states[self.queue].processed
+        others = [
+            position
+            for position in found
+            if (entry := processed.get(keys[position])) is None or entry.offset != acks.tokens[position].offset
+        ]
+        if others:
+            tokens, others_keys = [acks.tokens[at] for at in others], [keys[at] for at in others]
+            left_ms = max(1, deadline - leader.clock.tick())
+            statuses = await self.settle(replace(acks, tokens=tokens, processed_keys=others_keys, timeout_ms=left_ms))
+            if Status.LEASE_EXPIRED in statuses:
+                detail = "the lease is over of a message whose work was done before"
+                raise LeaseExpired(detail, outcome=Outcome.UNKNOWN)  # other messages were acknowledged
+        return found
+
+    # -- other calls -------------------------------------------------------------------------------------------------
+
+    async def execute(self, op: QueueOp, timeout_ms: int) -> QueueAnswer:
+        """The answer to one op, behind one that makes the group known to the partition if that is needed."""
+        self.configure()
+        (answer,) = await self.leader.execute_all([op], timeout_ms)
+        return answer
+
+    async def processed(self, keys: Sequence[bytes], timeout_ms: int) -> list[tuple[int, Processed]]:
+        """Which of `keys` are remembered, by position. Linearizable: covers all that was acknowledged before."""
+        await self.leader.partitions.barrier(self.leader.partition, timeout_ms)
+        state = self.state
+        if state is None:
+            return []
+        found = ((position, state.processed.get(key)) for position, key in enumerate(keys))
+        return [(position, known) for position, known in found if known is not None]
+
+    def depth(self) -> GroupDepth:
+        """How many records are in which state, as applied here."""
+        machine, state, hidden = self.leader.machine, self.state, self.leader.extents.hidden
+        if state is None:
+            return GroupDepth(None, hidden.visible(machine.whole_from, machine.next_offset))
+        depth = GroupDepth(machine.queues.depth(self.queue), hidden.visible(state.frontier, machine.next_offset))
+        until = state.breaker_until
+        if not until:
+            return depth
+        log_tick, wall_ms = self.leader.stamp()
+        return depth._replace(breaker_until_ms=wall_ms + until - log_tick, is_trying=until <= log_tick)
+
+    counted, reserve, extend = peek.counted, settling.reserve, settling.extend
+    peek, routed, redrive, drop_parked = peek.peek, peek.routed, peek.redrive, peek.drop_parked
+
+    async def cancel(self, offset: Offset, timeout_ms: int) -> bool:
+        """Do not deliver a record that is not due yet. False: it was too late. Raises OffsetOutOfRange.
+
+        A repeated call gets the same answer until the record would have been due: a record that is final by then was
+        cancelled.
+        """
+        leader = self.leader
+        if not leader.machine.log_start_offset <= offset < leader.machine.next_offset:
+            raise OffsetOutOfRange(f"there is no record at offset {offset}", field="offset")
+        if offset >= leader.next_offset:
+            raise NotReady(f"a transaction is open that began before offset {offset}", field="offset")
+        await self.lookahead.through(offset, timeout_ms)
+        (answer,) = await leader.execute_all([commands.Cancel(self.queue, offset)], timeout_ms)
+        if not isinstance(answer, Refused):
+            return True
+        state, batch = self.state, await leader.records.attempt(offset)
+        if state is None or offset in state.open or isinstance(batch, RaftmqError):
+            return False
+        return batch.records[offset - batch.base_offset].deliver_at_ms > leader.stamp()[1]
+
+    # -- serving pending calls ---------------------------------------------------------------------------------------
+
+    def serve(self) -> None:
+        """Propose what pending calls can get now, and then what is due without them."""
+        state, self._is_held = self.state, False
+        if self._pending:
+            self.configure()
+            self._update_line()
+            if state is not None and (calls := self._served()):
+                wanted = sum(pending.request.messages for pending in calls)
+                urgent = self.sweeper.urgent_below(state)
+                self.lookahead.for_calls(state, wanted, urgent)
+                self._grant_ready(state, calls, wanted, urgent)
+            self._answer_due(state)
+        self._update_line()
+        if state is not None:
+            self.sweeper.tend(state)
+            self._report_parked(state)
+
+    def _update_line(self) -> WorkerLine | None:
+        state = self.state
+        if state is None or not self.record.settings.single_active_worker:
+            self._line = None
+            return None
+        self._line = self._line or WorkerLine(state.leases)
+        calling = [call.request.worker for call in (*self._granted, *self._pending) if not call.is_abandoned]
+        self._line.update(calling, state.leases, asyncio.get_running_loop().time())
+        return self._line
+
+    def _is_served(self, call: PendingReceive) -> bool:
+        return self._line is None or call.request.worker == self._line.active
+
+    def _served(self) -> list[PendingReceive]:
+        """The pending calls that may get messages."""
+        return list(self._pending) if self._line is None else list(filter(self._is_served, self._pending))
+
+    def _grant_ready(self, state: QueueGroup, calls: Sequence[PendingReceive], wanted: int, urgent: int) -> None:
+        """Several calls share what is ready: the first one would take all of it. A single call gets what is ready when
+        its grant is applied. `urgent`: see ``Sweeper.urgent_below``."""
+        tick, wall_ms = self.leader.stamp()
+        left = state.grantable(tick) + self.lookahead.arriving - self._granting
+        if left <= 0 and not self._granting and due_in_ms(state, tick, wall_ms) == 0:
+            left = wanted  # records that are due now are ready when the grants are applied
+        share = -(-left // len(calls)) if len(calls) > 1 else GRANT_MAX
+        for pending in calls:
+            if left <= 0:
+                return
+            # What is being read goes along, if the call has room for it: one entry, and one answer, for both.
+            needed = pending.horizon if self.lookahead.is_reading and left < pending.request.messages else urgent
+            is_early = self.lookahead.covered(state) < min(needed, pending.horizon) and _is_patient(pending)
+            if is_early or self.sweeper.holds_back(state, pending):
+                self._is_held = True
+                return
+            fitting = max(1, pending.request.bytes // self.leader.records.mean_bytes)
+            run_max = self._run_max(pending) or 1
+            count = min(pending.request.messages, fitting, share * run_max, GRANT_MAX)
+            left -= -(-count // run_max)
+            self._pending.remove(pending)
+            self.sweeper.before_grant(state, pending)
+            self._grant(pending, count)
+
+    def _run_max(self, call: PendingReceive) -> int:
+        """As ``Grant.run_max``."""
+        run_max = call.request.run_max
+        is_wanted = run_max > 1 and self.record.settings.ordered_by_key
+        return run_max if is_wanted and self.leader.settings_context().has_sweeps else 0
+
+    def _answer_due(self, state: QueueGroup | None) -> None:
+        """End calls whose time to wait is over, and for which nothing is in flight."""
+        for pending in [call for call in self._pending if call.is_due and not self._may_get_some(state, call)]:
+            self._pending.remove(pending)
+            pending.answer.set_result((NOTHING, b""))
+
+    def _may_get_some(self, state: QueueGroup | None, call: PendingReceive) -> bool:
+        if state is None or self._is_configuring:
+            return self._is_configuring
+        is_looking = self.lookahead.is_busy and state.frontier < call.horizon
+        is_open = is_looking or self._is_held or bool(self._granting and state.ready)
+        return is_open and self._is_served(call) and _is_patient(call)
+
+    def _report_parked(self, state: QueueGroup) -> None:
+        """Say that there are dead letters to be sent, once for each time that more are parked."""
+        told = state.counters[QueueCounter.PARKED], self.record.version
+        if told != self._told:
+            self._told = told
+            if state.parked.offsets and self.record.settings.has_dead_letters:
+                self.leader.on_parked(self.leader.partition, self.queue)
+
+    def _grant(self, pending: PendingReceive, count: int) -> None:
+        secret = self._scope.new_secret(self.leader.entropy)
+        self._granting += count
+        self._granted[pending] = None
+
+        def done(answer: QueueAnswer | RaftmqError) -> None:
+            self._granting -= count
+            del self._granted[pending]
+            if isinstance(answer, RaftmqError):
+                _fail(pending, answer)
+            elif isinstance(answer, Granted) and answer.offsets:
+                if pending.is_abandoned:
+                    self._release(answer, secret, answer.offsets)
+                else:
+                    pending.answer.set_result((answer, secret))
+            elif self._closed is not None:
+                _fail(pending, self._closed.copy())
+            elif not pending.is_abandoned:
+                self._pending.appendleft(pending)  # earlier calls got it all; ``serve`` ends the call if it is due
+
+        pending.proposed = asyncio.get_running_loop().time()
+        request = pending.request
+        grant = Grant(self.queue, request.worker, count, secret, request.lease_ms, self._run_max(pending))
+        self.leader.submit(grant, done)
+
+    def close(self, error: RaftmqError) -> None:
+        """Fail pending calls with `error`, and those with a grant in flight if they get nothing by it."""
+        self._closed = error
+        self.fail_pending(error)
+
+    def fail_pending(self, error: RaftmqError) -> None:
+        pending, self._pending = self._pending, deque()
+        for call in pending:
+            _fail(call, error.copy())
+
+    def due_in_ms(self) -> int | None:
+        """When time alone gives ``serve`` something to do; None: never."""
+        state = self.state
+        if state is None:
+            return None
+        waits = [self.sweeper.due_in_ms(state)]
+        if self._pending:
+            now = asyncio.get_running_loop().time()
+            if self._is_held:
+                waits.append(HELD_MS)
+            elif not self._granting and any(map(self._is_served, self._pending)):
+                waits.append(due_in_ms(state, *self.leader.stamp()))
+            if self._line is not None and self._line.changes_at < inf:
+                waits.append(ceil((self._line.changes_at - now) * 1000))
+        return min((wait for wait in waits if wait is not None), default=None)
+
+    # -- what the partition has to know ------------------------------------------------------------------------------
+
+    def configure(self) -> None:
+        """Propose the group's settings to the partition, if it does not have the newest."""
+        state = self.state
+        newest = age_of(self.record, self.leader.settings_context())
+        if self._is_configuring or (state is not None and state.settings.age >= newest):
+            return
+        self._is_configuring = True
+
+        def done(answer: QueueAnswer | RaftmqError) -> None:
+            self._is_configuring = False
+            self.fail_if_refused(answer)
+
+        self.leader.submit(self.configure_op(), done)
+
+    def configure_op(self) -> Configure:
+        settings = settings_of(self.record, self.leader.settings_context())
+        is_latest = self.record.settings.start == "latest" and self.leader.partition < self.record.added_from
+        return Configure(self.queue, settings, self.leader.next_offset if is_latest else Offset(0))
+
+    def fail_if_refused(self, answer: QueueAnswer | RaftmqError) -> None:
+        """What pending calls need first cannot be proposed now: their clients repeat them. Proposed again from here, it
+        would be refused in every pass of the event loop while leadership is being handed over."""
+        if isinstance(answer, RaftmqError) and answer.outcome is Outcome.NOT_APPLIED:
+            self.fail_pending(answer)
+
+    def log_breaker(self) -> None:
+        """To be called regularly: log that the circuit breaker has opened or closed since the last call, or that it is
+        open when leadership begins."""
+        state = self.state
+        if state is None:
+            return
+        until, count = state.breaker_until, state.counters[QueueCounter.BREAKER_OPENED]
+        until_before, count_before = self._breaker or (0, count)
+        self._breaker = (until, count)
+        fields = {"group": self.leader.partition, "term": self.leader.term, "queue": self.record.name}
+        if count > count_before or (until and until != until_before):
+            for_ms = max(0, until - self.leader.stamp()[0])
+            _log.warning("circuit breaker open", **fields, failures=state.breaker.failures, for_ms=for_ms)
+        if not until and (until_before or count > count_before):
+            _log.info("circuit breaker closed", **fields)
+
+
+async def _granted(answer: asyncio.Future[tuple[Granted, bytes]], limit_ms: int) -> tuple[Granted, bytes]:
+    try:
+        async with asyncio.timeout(limit_ms / 1000):
+            return await asyncio.shield(answer)
+    except TimeoutError:
+        raise DeadlineExceeded("the log did not grant what is ready in time", outcome=Outcome.NOT_APPLIED) from None
+    except LeadershipLost as lost:
+        raise NotLeader(lost.message) from None  # if a lease was granted, nobody knows its secret
+
+
+def due_in_ms(state: QueueGroup, tick: int, wall_ms: int) -> int | None:
+    """When time alone changes what a grant gets; 0: it has changed; None: never."""
+    waits = (
+        _until(state.next_tick(), tick), _until(state.next_wall(), wall_ms), _until(state.grantable_from(tick), tick)
+    )  # fmt: skip
+    return min((wait for wait in waits if wait is not None), default=None)
+
+
+def _is_patient(call: PendingReceive) -> bool:
+    return asyncio.get_running_loop().time() < call.arrived + PATIENCE_S
+
+
+def _until(at: int | None, now: int) -> int | None:
+    return None if at is None else max(0, at - now)
+
+
+def _fail(pending: PendingReceive, error: RaftmqError) -> None:
+    if not pending.answer.done():
+        pending.answer.set_exception(error)
+        if pending.is_abandoned:
+            pending.answer.exception()  # nobody else will look at it

@@ -1,0 +1,304 @@
+"""Looking at the records of a queue group without leasing them, and delivering parked ones again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from heapq import merge
+from itertools import islice
+from typing import TYPE_CHECKING
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import Offset
+from raftmq.core.partition.queues.commands import Redrive, Redriven, Routed
+from raftmq.core.partition.queues.group import QueueGroup, RecordState
+from raftmq.core.partition.queues.leases import Lease
+from raftmq.core.partition.queues.offset_set import OffsetSet
+from raftmq.errors import Outcome, RaftmqError
+from raftmq.node.replica.queues.records import ENQUEUE_MAX, DecodedBatch
+from raftmq.node.replica.queues.requests import GroupDepth
+from raftmq.v1 import types_pb2
+
+if TYPE_CHECKING:
+    from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+
+PEEK_BYTES = 1024 * 1024
+"""Of the records of one answer, softly."""
+ENQUEUE_TIMEOUT_MS = 5_000
+REDRIVE_STEP = 1_000
+"""Records of one entry."""
+SCAN_STEP = 2_000
+"""Parked records that are looked at before the event loop goes on: there may be a million."""
+RESERVED, RESERVED_MAX_S = 0.1, 2.0
+"""The last part of a redrive's time, in which no further entry is begun: one that is not committed in time would give
+the whole call an unknown outcome."""
+
+
+@dataclass(slots=True)
+class Peeked:
+    """A record, and what is known of it."""
+
+    offset: int
+    attempts: int
+    failures: int
+    redrives: int
+    worker: str = ""
+    remaining_ms: int | None = None
+    """How long it stays in this state; None: time alone changes nothing."""
+    reason: str = ""
+    error: str = ""
+    parked_ms: int = 0
+    """Wall stamp; 0: it is not parked."""
+    parked_tick: int = 0
+    """Log tick, which unlike the wall stamp always advances while there is a leader."""
+    record: types_pb2.Record | None = None
+    """None: it cannot be read. Never an empty record instead, which might be taken for what was sent."""
+    append_time_ms: int = 0
+    is_waiting: bool = False
+    """Ready, but for an earlier record of its key."""
+    is_routed: bool = False
+    """Parked, and copied to the group's dead-letter topic."""
+
+
+@frozen
+class PeekRequest:
+    """Records in one state, by offset."""
+
+    state: RecordState
+    """READY includes waiting records."""
+    offset: int
+    """The first one that is wanted."""
+    messages: int
+    """At most."""
+    unrouted: bool = False
+    """Only parked records that are not in the dead-letter topic yet."""
+    without: OffsetSet | None = None
+    """Of those, none of these."""
+
+
+@frozen
+class ParkedFilter:
+    """Every condition must hold; an empty one, or None, holds for every parked record."""
+
+    offsets: frozenset[int] = frozenset()
+    reason: str = ""
+    error_contains: str = ""
+    after_ms: int | None = None
+    before_ms: int | None = None
+
+    def matches(self, group: QueueGroup, offset: int) -> bool:
+        """Whether the record at `offset` is parked, and chosen."""
+        if self.offsets and offset not in self.offsets:
+            return False
+        record = group.parked.get(offset)
+        return (
+            record is not None
+            and self.reason in ("", record.reason)
+            and self.error_contains in record.error
+            and (self.after_ms is None or record.wall_ms >= self.after_ms)
+            and (self.before_ms is None or record.wall_ms < self.before_ms)
+        )
+
+
+@frozen
+class RedriveRequest:
+    """Parked records that are to be delivered again."""
+
+    filter: ParkedFilter
+    messages: int
+    """At most."""
+    timeout_ms: int
+    per_s: int = 0
+    """0: without pauses."""
+    dry_run: bool = False
+    """Only count."""
+
+
+@frozen
+class RedriveCount:
+    """What became of parked records."""
+
+    matched: int
+    redriven: int
+    looping: int
+    """Left parked, because they have been redriven as often as the group's settings allow."""
+
+
+# -- peek --------------------------------------------------------------------------------------------------------------
+
+
+async def counted(group: QueueGroupLeader, timeout_ms: int) -> GroupDepth:
+    """``QueueGroupLeader.depth`` for people: it covers all that was acknowledged before the call, and all that was due.
+    Raises NotLeader, DeadlineExceeded."""
+    await group.leader.partitions.barrier(group.leader.partition, timeout_ms)
+    await group.sweeper.catch_up()
+    return group.depth()
+
+
+async def peek(group: QueueGroupLeader, request: PeekRequest) -> tuple[list[Peeked], Offset | None]:
+    """Records in one state, and the offset to go on from; None: there are no more.
+
+    A group comes to know records when a worker receives. If it may have further ones in this state that it does not
+    know, some are made known to it, and the caller may have to go on though it got none.
+    """
+    leader, state = group.leader, group.state
+    end, most = leader.next_offset, request.messages
+    if state is None:
+        return [], None
+    if request.unrouted:
+        offsets = state.parked.unrouted(request.offset, most + 1, request.without)
+    else:
+        offsets = offsets_in(state, request.state, request.offset, most + 1)
+    may_have_unknown = request.state in (RecordState.READY, RecordState.DELAYED)
+    if may_have_unknown and state.frontier < end and len(offsets) <= most:
+        await group.lookahead.through(Offset(min(end, state.frontier + ENQUEUE_MAX) - 1), ENQUEUE_TIMEOUT_MS)
+        state = group.state or state  # a seek replaces it
+        offsets = offsets_in(state, request.state, request.offset, most + 1)
+    found = await _with_records(group, describe(state, request.state, offsets[:most], leader.stamp()))
+    if len(found) < len(offsets):
+        return found, Offset(offsets[len(found)])
+    return found, Offset(max(request.offset, state.frontier)) if may_have_unknown and state.frontier < end else None
+
+
+def routed(group: QueueGroupLeader, most: int) -> list[Peeked]:
+    """Up to `most` parked records that are in the dead-letter topic as well; without their content."""
+    state = group.state
+    if state is None:
+        return []
+    return describe(state, RecordState.PARKED, list(islice(state.parked.routed, most)), group.leader.stamp())
+
+
+async def _with_records(group: QueueGroupLeader, peeked: list[Peeked]) -> list[Peeked]:
+    """`peeked` with the records themselves, where they can be read: the first, and as many as fit into PEEK_BYTES."""
+    size, records = 0, group.leader.records
+    batch: DecodedBatch | RaftmqError | None = None
+    for position, message in enumerate(peeked):
+        if not isinstance(batch, DecodedBatch) or message.offset >= batch.next_offset:
+            batch = await records.attempt(Offset(message.offset))
+        if not isinstance(batch, RaftmqError) and batch.is_readable:
+            message.record = batch.records[message.offset - batch.base_offset]
+            message.append_time_ms = batch.wall_ms
+            size += message.record.ByteSize()
+        size += len(message.error)
+        if position and size > PEEK_BYTES:
+            return peeked[:position]
+    return peeked
+
+
+def offsets_in(group: QueueGroup, state: RecordState, first: int, most: int) -> list[int]:
+    """Up to `most` offsets of records in a state, from `first` on, ascending. Waiting records count as ready."""
+    found = group.offsets_in(state, first)
+    if state is RecordState.READY:
+        found = merge(found, group.offsets_in(RecordState.WAITING, first))
+    return list(islice(found, most))
+
+
+def describe(group: QueueGroup, state: RecordState, offsets: Sequence[int], now: tuple[int, int]) -> list[Peeked]:
+    """What the group knows of records in a state."""
+    leased: dict[int, Lease] = {}
+    if state is RecordState.LEASED:
+        leased = {offset: lease for _, lease in group.leases for offset in lease.open_offsets()}
+    return [_describe(group, state, offset, now, leased.get(offset)) for offset in offsets]
+
+
+def _describe(group: QueueGroup, state: RecordState, offset: int, now: tuple[int, int], lease: Lease | None) -> Peeked:
+    records = group.records
+    peeked = Peeked(offset, records.deliveries[offset], records.failures[offset], records.redrives[offset])
+    if lease is not None:
+        peeked.attempts += 1
+        peeked.worker = lease.worker
+        if not lease.producer_id:  # else it ends with a transaction
+            peeked.remaining_ms = max(0, lease.deadline - now[0])
+    elif state is RecordState.READY:
+        peeked.is_waiting = offset in group.waiting
+    elif state is RecordState.DELAYED:
+        due = records.due[offset]
+        peeked.remaining_ms = max(0, (due >> 1) - now[0 if due & 1 else 1])
+    elif state is RecordState.PARKED:
+        parked = group.parked.get(offset)
+        if parked is not None:
+            peeked.reason, peeked.error, peeked.parked_ms = parked.reason, parked.error, parked.wall_ms
+            peeked.parked_tick, peeked.is_routed = parked.log_tick, parked.routed
+    return peeked
+
+
+# -- redrive -----------------------------------------------------------------------------------------------------------
+
+
+async def redrive(group: QueueGroupLeader, request: RedriveRequest) -> RedriveCount:
+    """Deliver parked records again, as far as the time allows."""
+    loop, time_s = asyncio.get_running_loop(), request.timeout_ms / 1000
+    ends, redriven = loop.time() + time_s, 0
+    last_begin = ends - min(time_s * RESERVED, RESERVED_MAX_S)
+    chosen, matched, looping = await _choose(group, request.filter, 0 if request.dry_run else request.messages)
+    step = min(REDRIVE_STEP, max(1, request.per_s // 10)) if request.per_s else REDRIVE_STEP
+    for first in range(0, len(chosen), step):
+        offsets = chosen[first : first + step]
+        if loop.time() >= last_begin:
+            break
+        try:
+            op = Redrive(group.queue, offsets)
+            (answer,) = await group.leader.execute_all([op], int((ends - loop.time()) * 1000))
+        except RaftmqError as error:
+            if first == 0 or error.outcome is not Outcome.NOT_APPLIED:
+                raise
+            break  # after this error a caller would repeat the whole call, and redrive as many again
+        if isinstance(answer, Redriven):
+            redriven += len(answer.offsets)
+            looping += len(answer.looping)
+        if request.per_s and first + step < len(chosen):
+            await asyncio.sleep(min(len(offsets) / request.per_s, max(0.0, last_begin - loop.time())))
+    return RedriveCount(matched, redriven, looping)
+
+
+async def _choose(group: QueueGroupLeader, wanted: ParkedFilter, most: int) -> tuple[list[int], int, int]:
+    """The first `most` offsets that can be redriven, how many match, and how many of those have been redriven too
+    often. These are never chosen: they stay in front, and each repeated call would choose them again."""
+    chosen: list[int] = []
+    matched = looping = 0
+    async for state, found in _parked(group, wanted):
+        matched += len(found)
+        limit = state.settings.redrives_max
+        for offset in found:
+            if limit and state.records.redrives[offset] >= limit:
+                looping += 1
+            elif len(chosen) < most:
+                chosen.append(offset)
+    return chosen, matched, looping
+
+
+async def _parked(group: QueueGroupLeader, wanted: ParkedFilter) -> AsyncIterator[tuple[QueueGroup, list[int]]]:
+    """The parked records that are `wanted`, some at a time, each time with the group's state of that moment."""
+    first = 0
+    while (state := group.state) is not None:
+        scanned = offsets_in(state, RecordState.PARKED, first, SCAN_STEP)
+        yield state, [offset for offset in scanned if wanted.matches(state, offset)]
+        if len(scanned) < SCAN_STEP:
+            return
+        first = scanned[-1] + 1
+        await asyncio.sleep(0)
+
+
+# -- drop --------------------------------------------------------------------------------------------------------------
+
+
+async def drop_parked(
+    group: QueueGroupLeader, wanted: ParkedFilter, most: int, timeout_ms: int, *, names_parkings: bool
+) -> tuple[int, int]:
+    """Remove up to `most` parked records from the group. (matched, removed).
+
+    `names_parkings`: the cluster's version allows commands that say which parking of a record they mean: without it, a
+    record that is redriven and parked again at this moment goes as well.
+    """
+    loop = asyncio.get_running_loop()
+    ends, matched, removed = loop.time() + timeout_ms / 1000, 0, 0
+    async for state, chosen in _parked(group, wanted):
+        matched += len(chosen)
+        if chosen := chosen[: most - removed]:
+            parked = describe(state, RecordState.PARKED, chosen, group.leader.stamp())
+            ticks = [record.parked_tick for record in parked] if names_parkings else []
+            op = Routed(group.queue, [Offset(offset) for offset in chosen], remove=True, parked_ticks=ticks)
+            await group.execute(op, int((ends - loop.time()) * 1000))
+            removed += len(chosen)
+    return matched, removed

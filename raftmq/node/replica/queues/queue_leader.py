@@ -1,0 +1,406 @@
+"""The queues of one partition, for one term of leading it: requests of a moment become one entry of the log.
+
+    callers ──ops──> pending ──one entry──> log ──applied──> an answer for each op
+
+At most ``IN_FLIGHT_MAX`` entries are in flight; meanwhile ops collect for the next one. So a busy partition writes few
+large entries, and an idle one answers at once. A batch that settles messages is appended while none is in flight
+(``when_idle``): what is applied then is what its entry will find.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+import structlog
+
+from raftmq.common.ids import GroupId, Offset, QueueId, Tick
+from raftmq.config.models import MESSAGE_BYTES_MAX
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.partition import commands
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.queues.commands import QueueAnswer, QueueCommand, QueueOp, Remove, Reserve, bytes_at_most
+from raftmq.core.partition.transactions import is_seen
+from raftmq.core.raft import errors as raft
+from raftmq.errors import (
+    DeadlineExceeded,
+    LeadershipLost,
+    MessageTooLarge,
+    NotLeader,
+    Outcome,
+    Overloaded,
+    RaftmqError,
+    UnknownQueueGroup,
+)
+from raftmq.node.interfaces import BatchRow, Clock
+from raftmq.node.replica.clock_checkpoints import tick_draft
+from raftmq.node.replica.leader.partition_leader import OVERLOAD_RETRY_MS, AlreadyProcessed, PartitionLeader
+from raftmq.node.replica.leader.transactions import Enlistment
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.log import Extents, Proposal
+from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.pending_receives import ReceiveRetries
+from raftmq.node.replica.queues.records import RecordCache, Records, without_messages
+from raftmq.node.replica.queues.settings import SettingsContext
+from raftmq.node.replica.reading import Sight, complete_future
+from raftmq.node.replica.replica import Replica
+
+_log = structlog.get_logger(__name__)
+
+IN_FLIGHT_MAX = 2
+OPS_MAX = 4_096
+"""Of one entry."""
+ENTRY_BYTES = 1024 * 1024
+"""An op that would make an entry larger begins another one. An entry of a single op may be larger by far ..."""
+OP_BYTES_MAX = MESSAGE_BYTES_MAX // 2
+"""... up to what fits into a message between nodes."""
+
+Done = Callable[[QueueAnswer | RaftmqError], None]
+"""Called once, with what became of an op."""
+
+
+class Submitted(NamedTuple):
+    op: QueueOp
+    done: Done
+    enlistment: Enlistment | None = None
+    """Of a Reserve."""
+
+
+IdleCallback = Callable[[RaftmqError | None], None]
+"""Called once: with None while no entry is in flight, or with the error that says why that will not be."""
+OnParked = Callable[[GroupId, QueueId], None]
+"""Called with a partition and a group that has dead letters to be sent there."""
+
+
+def log_tick_now(replica: Replica, machine: PartitionMachine, clock: Clock) -> int:
+    """Return the log tick of this moment: on the leader it passes even while nothing is appended."""
+    return replica.stamp(clock.tick(), clock.wall_ms())[0] if replica.can_serve() else machine.log_tick
+
+
+class QueueLeader:
+    """See the module docstring. ``entropy`` returns so many random bytes."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        partitions: LocalPartitions,
+        clock: Clock,
+        cache: RecordCache,
+        entropy: Callable[[int], bytes],
+        settings_context: Callable[[], SettingsContext],
+        on_parked: OnParked,
+    ) -> None:
+        machine = replica.machine
+        assert isinstance(machine, PartitionMachine)
+        self.machine = machine
+        self.partition = replica.id
+        self.term = replica.node.term
+        self.records = Records(self._read, lambda: machine.queues.held.records, cache)
+        self.receive_retries = ReceiveRetries()
+        self.partitions = partitions
+        self.clock = clock
+        self.entropy = entropy
+        self.settings_context = settings_context
+        self.on_parked = on_parked
+        self.is_closed = False
+        self._replica = replica
+        self._barriers = partitions.replicas.barriers
+        self._loop = asyncio.get_running_loop()
+        self._pending: list[Submitted] = []
+        self._idle_callbacks: list[IdleCallback] = []
+        self._in_flight = 0
+        self._is_woken = False
+        self._groups: dict[QueueId, QueueGroupLeader] = {}
+        self._watch: int | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._tasks: dict[asyncio.Task[None], None] = {}
+
+    def leads(self, replica: Replica) -> bool:
+        """Whether this object is for the present term of `replica`, and for the state that it has now."""
+        return not self.is_closed and self.term == replica.node.term and self.machine is replica.machine
+
+    # -- groups ------------------------------------------------------------------------------------------------------
+
+    def group(self, record: QueueGroupRecord) -> QueueGroupLeader:
+        """The leader of a queue group, which takes over the settings of `record` if they are newer than its own."""
+        queue = QueueId(record.id)
+        group = self._groups.get(queue)
+        if group is None:
+            group = self._groups[queue] = QueueGroupLeader(self, record)
+            self.wake()
+        group.update(record)
+        return group
+
+    def remove_group(self, queue: QueueId) -> None:
+        """The group was deleted."""
+        group = self._groups.pop(queue, None)
+        if group is not None:
+            group.close(UnknownQueueGroup("the group was deleted", field="group"))
+        self.submit(Remove(queue), lambda _: None)
+
+    # -- ops ---------------------------------------------------------------------------------------------------------
+
+    def submit(self, op: QueueOp, done: Done, enlistment: Enlistment | None = None) -> None:
+        """Put `op` into the next entry. `enlistment`: what a Reserve needs, unless its transaction is open here."""
+        if self.is_closed:
+            done(_leadership_over())
+            return
+        self._pending.append(Submitted(op, done, enlistment))
+        self.wake()
+
+    async def execute(self, op: QueueOp, enlistment: Enlistment | None = None) -> QueueAnswer:
+        """The answer to `op`. Raises NotLeader (nothing was done), LeadershipLost, Overloaded."""
+        answer: asyncio.Future[QueueAnswer] = self._loop.create_future()
+        self.submit(op, partial(complete_future, answer), enlistment)
+        return await answer
+
+    async def execute_all(
+        self, ops: Sequence[QueueOp], timeout_ms: int, enlistment: Enlistment | None = None
+    ) -> list[QueueAnswer]:
+        """The answers to `ops`; or one error, whose outcome holds for all of them."""
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                if len(ops) == 1:
+                    return [await self.execute(ops[0], enlistment)]
+                answers = await asyncio.gather(*(self.execute(op, enlistment) for op in ops), return_exceptions=True)
+        except TimeoutError:
+            raise DeadlineExceeded("it was appended, but not committed in time") from None
+        errors = [answer for answer in answers if isinstance(answer, BaseException)]
+        if errors:
+            raise _error_of_all(errors, is_partial=len(errors) < len(answers))
+        return [answer for answer in answers if not isinstance(answer, BaseException)]
+
+    async def pass_time(self, timeout_ms: int) -> None:
+        """Return when an entry of this moment is applied. Raises as ``execute_all``."""
+        await self.partitions.command(self.partition, tick_draft(self.stamp()), timeout_ms)
+        self.wake()
+
+    # -- exclusive appends -------------------------------------------------------------------------------------------
+
+    async def append_when_idle(self, append: Callable[[], None], deadline: Tick) -> None:
+        """Call ``append`` while no entry is in flight. Raises what it raises; or DeadlineExceeded, NotLeader, and
+        ``append`` was not called."""
+        appended: asyncio.Future[None] = self._loop.create_future()
+
+        def on_idle(error: RaftmqError | None) -> None:
+            if appended.done():  # the time is over, or the caller has gone
+                return
+            if error is not None:
+                appended.set_exception(error)
+                return
+            try:
+                append()
+            except (RaftmqError, AlreadyProcessed) as refusal:
+                appended.set_exception(refusal)
+            else:
+                appended.set_result(None)
+
+        late = DeadlineExceeded("earlier requests to the queue took all the time", outcome=Outcome.NOT_APPLIED)
+        timer = self._loop.call_later(
+            max(0, deadline - self.clock.tick()) / 1000, partial(complete_future, appended, late)
+        )
+        self.when_idle(on_idle)
+        try:
+            await appended
+        finally:
+            timer.cancel()
+            if on_idle in self._idle_callbacks:
+                self._idle_callbacks.remove(on_idle)
+
+    def when_idle(self, callback: IdleCallback) -> None:
+        """Call `callback` while no entry is in flight: after those that are now, and before ops that come later."""
+        if self.is_closed:
+            callback(_leadership_over())
+            return
+        self._idle_callbacks.append(callback)
+        self.wake()
+
+    # -- passes ------------------------------------------------------------------------------------------------------
+
+    def wake(self) -> None:
+        """Something has changed: propose what can be proposed, in the next pass of the event loop."""
+        if not self._is_woken and not self.is_closed:
+            self._is_woken = True
+            self._loop.call_soon(self._pass)
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` in the background, until this leadership ends."""
+        task = self._loop.create_task(work)
+        self._tasks[task] = None
+        task.add_done_callback(lambda done: self._tasks.pop(done, None))
+
+    def stamp(self) -> tuple[int, int]:
+        """(log tick, wall stamp) of now."""
+        return self._replica.stamp(self.clock.tick(), self.clock.wall_ms())
+
+    def _pass(self) -> None:
+        self._is_woken = False
+        if self.is_closed:
+            return
+        if not self._replica.is_leader or self._replica.node.term != self.term:
+            self.close()
+            return
+        if self._idle_callbacks and not self._in_flight:
+            callbacks, self._idle_callbacks = self._idle_callbacks, []
+            for callback in callbacks:
+                callback(None)
+        if self._in_flight < IN_FLIGHT_MAX and not self._idle_callbacks:
+            for group in self._groups.values():
+                group.serve()
+            while self._pending and self._in_flight < IN_FLIGHT_MAX and not self.is_closed:
+                self._propose(self._take())
+        if not self.is_closed:
+            self._wait()
+
+    def _take(self) -> list[Submitted]:
+        """The first of the pending ops, as many as belong into one entry."""
+        count = size = 0
+        for submitted in self._pending[:OPS_MAX]:
+            size += bytes_at_most(submitted.op)
+            if count and size > ENTRY_BYTES:
+                break
+            count += 1
+        taken, self._pending = self._pending[:count], self._pending[count:]
+        return taken
+
+    def _propose(self, taken: list[Submitted]) -> None:
+        stamp = self.stamp()
+        taken = [one for one in taken if not isinstance(one.op, Reserve) or self._joins(one.op, one, stamp[0])]
+        if not taken:
+            return
+        command = QueueCommand(tuple([submitted.op for submitted in taken]))
+        callbacks = [submitted.done for submitted in taken]
+        draft = Proposal(commands.version_of(command), 0, commands.encode(command), stamp=stamp)
+        if draft.size > OP_BYTES_MAX:
+            _log.warning("an entry would be too large for the other nodes", group=self.partition, bytes=draft.size)
+            _fail(callbacks, MessageTooLarge(f"this would take {draft.size} bytes of the log, at most {OP_BYTES_MAX}"))
+            return
+        try:
+            index = self._replica.propose_command(draft, partial(self._applied, callbacks))
+        except raft.NotLeader:
+            _fail(callbacks, NotLeader("leadership is being handed over"))
+            return
+        except raft.TooMuchUncommitted:
+            _fail(callbacks, Overloaded("too much is waiting for a quorum", retry_after_ms=OVERLOAD_RETRY_MS))
+            return
+        for submitted in taken:
+            if isinstance(submitted.op, Reserve):
+                self._partition_leader().note_reserve(submitted.op, index, stamp[0])
+        self._in_flight += 1
+        self.partitions.replicas.touch(self.partition)
+
+    def _joins(self, op: Reserve, submitted: Submitted, log_tick: int) -> bool:
+        """Whether messages may be acknowledged in their transaction; else that is answered."""
+        try:
+            self._partition_leader().expect_transaction(op, submitted.enlistment, log_tick)
+        except RaftmqError as error:
+            submitted.done(error)
+            return False
+        return True
+
+    def _partition_leader(self) -> PartitionLeader:
+        leader = self.partitions.replicas.leadership(self.partition)
+        if leader is None or leader.term != self.term:
+            raise _leadership_over()
+        return leader
+
+    def _applied(self, callbacks: list[Done], result: object) -> None:
+        self._in_flight -= 1
+        if isinstance(result, RaftmqError):
+            _fail(callbacks, result)
+        else:
+            assert isinstance(result, tuple)
+            for done, answer in zip(callbacks, result, strict=True):
+                done(answer)
+        self.wake()
+
+    # -- waiting -----------------------------------------------------------------------------------------------------
+
+    def _wait(self) -> None:
+        """Wake again for new records, or when time brings something. The end of the leadership is noticed so, too."""
+        if self._watch is None:
+            self._watch = self._barriers.watch(self._replica, self.next_offset, self._on_records)
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        waits = [group.due_in_ms() for group in self._groups.values()]
+        due = min((wait for wait in waits if wait is not None), default=None)
+        if due is not None:
+            self._timer = self._loop.call_later(max(1, due) / 1000, self.wake)
+
+    def _on_records(self, is_leader: bool) -> None:
+        self._watch = None
+        if is_leader:
+            self.wake()
+        else:
+            self.close()
+
+    def close(self) -> None:
+        """This node does not lead the partition any more, or in another term."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._watch is not None:
+            self._barriers.unwatch(self.partition, self._watch)
+        for task in self._tasks:
+            task.cancel()
+        pending, self._pending = self._pending, []
+        _fail([submitted.done for submitted in pending], _leadership_over())
+        callbacks, self._idle_callbacks = self._idle_callbacks, []
+        for callback in callbacks:
+            callback(_leadership_over())
+        for group in self._groups.values():
+            group.close(_leadership_over())
+            group.lookahead.end(_leadership_over())
+
+    def end_waits(self) -> None:
+        """See ``LocalQueues.end_waits``."""
+        for group in self._groups.values():
+            group.end_waits()
+
+    @property
+    def extents(self) -> Extents:
+        return self._replica.extents
+
+    @property
+    def next_offset(self) -> Offset:
+        """Groups come to know the records before it: of what is behind an open transaction nobody knows yet whether
+        there is a message."""
+        return self.machine.last_stable_offset
+
+    async def _read(self, offset: Offset, max_bytes: int) -> list[BatchRow]:
+        found = await self.partitions.fetch(self.partition, offset, max_bytes, 1, 0, Sight.DECIDED)
+        if not found.aborted:
+            return found.batches
+        return [batch if is_seen(batch, found.aborted) else without_messages(batch) for batch in found.batches]
+
+
+def _leadership_over() -> NotLeader:
+    return NotLeader("this node does not lead the partition any more")
+
+
+def _fail(callbacks: list[Done], error: RaftmqError) -> None:
+    for done in callbacks:
+        done(error.copy())  # each caller may amend its own
+
+
+def _error_of_all(errors: Sequence[BaseException], *, is_partial: bool) -> BaseException:
+    """The error of a call whose ops did not share an entry: NOT_APPLIED only if that holds for all of them.
+
+    `errors`: of the ops that failed, at least one. `is_partial`: others were done.
+    """
+    for error in errors:
+        if not isinstance(error, RaftmqError) or error.outcome is not Outcome.NOT_APPLIED:
+            return error
+    first = errors[0]
+    if not is_partial or not isinstance(first, RaftmqError):
+        return first
+    if isinstance(first, NotLeader):
+        return LeadershipLost("leadership was lost when some of it had been done", outcome=Outcome.UNKNOWN)
+    partial_error = first.copy()
+    partial_error.outcome = Outcome.UNKNOWN
+    return partial_error

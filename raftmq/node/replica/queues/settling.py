@@ -1,0 +1,113 @@
+"""Acknowledging messages in transactions, giving their leases other ends, and what became of each message of a request.
+
+Messages of a transaction are reserved for its end, which decides in the same log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from raftmq.common.ids import LeaseId
+from raftmq.core.partition.queues.commands import (
+    Extend,
+    Extended,
+    QueueAnswer,
+    Refusal,
+    Refused,
+    Reserve,
+    Retime,
+    Retimed,
+    Settled,
+    SettleKind,
+    Status,
+)
+from raftmq.core.partition.queues.group import QueueGroup
+from raftmq.core.partition.queues.ops import UNWORKED
+from raftmq.core.partition.queues.settings import AtEnd
+from raftmq.errors import NotReady, PreconditionFailed
+from raftmq.node.replica.queues.requests import ExtendRequest, Leases, ReserveRequest, SettleRequest, by_lease
+
+if TYPE_CHECKING:
+    from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+
+RESERVED_MAX = 50_000
+"""Messages of one partition that a transaction acknowledges for a group. Every replica applies its end in one step."""
+
+
+async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Status]:
+    """What became of each message: OK, or DUPLICATE, if the transaction has it now.
+
+    Raises FencedProducer, PreconditionFailed where these are too many, and NotReady where the coordinator of the
+    transaction has to be asked first, or anew: nothing has happened then.
+    """
+    state, producer_id = group.state, request.producer_id
+    if state is not None and state.leases.reserved_records[producer_id] + len(request.tokens) > RESERVED_MAX:
+        raise PreconditionFailed(
+            f"a transaction acknowledges at most {RESERVED_MAX} messages of a partition: end it first", field="tokens"
+        )
+    leases = by_lease(request.tokens)
+    ops = [
+        Reserve(
+            group.queue, LeaseId(lease), secret, [request.tokens[position].offset for position in positions],
+            producer_id, request.producer_epoch,
+        )
+        for (lease, secret), positions in leases.items()
+    ]  # fmt: skip
+    answers = await group.leader.execute_all(ops, request.timeout_ms, request.enlistment)
+    if Refused(Refusal.FENCED) in answers:
+        raise NotReady("the transaction has ended here, or the one before it has not: try again", field="transaction")
+    return statuses_of(len(request.tokens), leases, answers)
+
+
+async def extend(group: QueueGroupLeader, request: ExtendRequest) -> tuple[list[Status], int | None]:
+    """A status for each message, and for how many milliseconds from now the shortest of the extended leases lasts;
+    None: none was extended."""
+    leases, tokens = by_lease(request.tokens), request.tokens
+    ops = [
+        Retime(group.queue, LeaseId(lease), secret, [tokens[at].offset for at in positions], request.lease_ms)
+        if request.alone
+        else Extend(group.queue, LeaseId(lease), secret, request.lease_ms)
+        for (lease, secret), positions in leases.items()
+    ]
+    answers = await group.leader.execute_all(ops, request.timeout_ms)
+    statuses = [Status.LEASE_EXPIRED] * len(request.tokens)
+    deadlines: list[int] = []
+    for answer, positions in zip(answers, leases.values(), strict=True):
+        if isinstance(answer, Extended | Retimed):
+            found = answer.statuses if isinstance(answer, Retimed) else [Status.OK] * len(positions)
+            deadlines += [answer.deadline] if Status.OK in found else []
+            for position, status in zip(positions, found, strict=True):
+                statuses[position] = status
+    return statuses, max(0, min(deadlines) - group.leader.stamp()[0]) if deadlines else None
+
+
+def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> list[Status]:
+    """For each of `count` tokens what became of it; `answers`: one for each of `leases`."""
+    statuses = [Status.LEASE_EXPIRED] * count
+    for answer, positions in zip(answers, leases.values(), strict=True):
+        if isinstance(answer, Settled):
+            for position, status in zip(positions, answer.statuses, strict=True):
+                statuses[position] = status
+    return statuses
+
+
+def repeat_answers(state: QueueGroup, request: SettleRequest, statuses: list[Status]) -> None:
+    """A repeated request gets the answer of the first one: that the work had been done before under another message, or
+    that the message came back for the last time."""
+    may_end = request.kind is SettleKind.RETRY or (
+        request.kind is SettleKind.RELEASE and state.settings.deliveries_max and not request.undelivered
+    )
+    for position, (token, status) in enumerate(zip(request.tokens, statuses, strict=True)):
+        if status is not Status.DUPLICATE:
+            continue
+        if request.processed_keys:
+            known = state.processed.get(request.processed_keys[position])
+            if known is not None and known.offset != token.offset:
+                statuses[position] = Status.ALREADY_PROCESSED
+        elif may_end:
+            parked = state.parked.get(token.offset)
+            if parked is not None and parked.reason not in UNWORKED:
+                statuses[position] = Status.PARKED
+            elif state.settings.at_end is AtEnd.DROP and token.offset not in state.open:
+                statuses[position] = Status.DROPPED

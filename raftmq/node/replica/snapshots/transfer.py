@@ -1,0 +1,264 @@
+"""Snapshots between nodes, for those who await: one side reads and paces, the other one writes and asks for more.
+
+The receiver pulls: it takes the next part when the one before is written. So neither side holds more than a few parts
+in memory, and a transfer is as slow as the slower of the two disks. It has a connection of its own; heartbeats and
+appends do not wait behind it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Protocol, TypeVar
+
+import structlog
+
+from raftmq.common.histogram import Histogram
+from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, LogIndex, NodeId, Offset
+from raftmq.core.records.entry import LogEntry
+from raftmq.errors import DataLoss, Overloaded, RaftmqError, Unavailable
+from raftmq.node.interfaces import (
+    BatchRow,
+    SnapshotBase,
+    SnapshotEntries,
+    SnapshotPart,
+    SnapshotState,
+    StorageError,
+    Store,
+)
+from raftmq.node.replica.compaction.segment import read_part
+from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.replica import Replica
+from raftmq.node.replica.snapshots.install import SnapshotFetch
+from raftmq.node.replica.snapshots.outgoing import PART_BYTES, OutgoingSnapshot, capture_snapshot
+
+T = TypeVar("T")
+
+_log = structlog.get_logger(__name__)
+
+AT_ONCE = 2
+"""Maximum number of partition snapshots that a node sends at the same time, and that it receives. The metadata has the
+same limit separately: a node cannot serve clients without it, so it must not wait behind large partitions."""
+CUT_TRIES = 200
+CUT_PAUSE_S = 0.01
+
+WRITTEN_TIMEOUT_S = 30.0
+"""A receiver whose disk hangs lets its source go, which serves others meanwhile."""
+
+TRANSFER_SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0)
+
+Fetch = Callable[[NodeId, GroupId, LogIndex], AsyncGenerator[SnapshotPart, None]]
+"""(node, group, first entry wanted) -> parts. Raises RaftmqError, or ValueError for what is no part."""
+
+
+@dataclass(slots=True)
+class Transfers:
+    """What was sent, or fetched, since the start of the process."""
+
+    begun: int = 0
+    done: int = 0
+    failed: int = 0
+    """Broken off, for whatever reason: another one goes on from there."""
+    bytes: int = 0
+    """Of the base, entries and state."""
+    seconds: Histogram = field(default_factory=partial(Histogram, TRANSFER_SECONDS))
+    """How long those took that came to their end."""
+
+    @contextmanager
+    def one(self) -> Iterator[None]:
+        """Around a transfer."""
+        self.begun += 1
+        began = asyncio.get_running_loop().time()
+        try:
+            yield
+        except BaseException:
+            self.failed += 1
+            raise
+        self.done += 1
+        self.seconds.add(asyncio.get_running_loop().time() - began)
+
+    def carried(self, part: SnapshotPart) -> None:
+        match part:
+            case SnapshotEntries(entries):
+                self.bytes += sum(entry.size for entry in entries)
+            case SnapshotBase():
+                self.bytes += size_of(part)
+            case SnapshotState(rows):
+                self.bytes += sum(len(key) + len(value) for _, key, value in rows)
+
+
+class LogReader(Protocol):
+    """Reads logs off the loop, as ``Driver`` does."""
+
+    async def read_entries(
+        self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
+    ) -> list[LogEntry]: ...
+
+    async def read_batches(
+        self, generation: Generation, offset: Offset, end: Offset, max_bytes: int
+    ) -> list[BatchRow]: ...
+
+    async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
+        """What `work` finds in the store. `what`: what is read, for people. Raises DataLoss where it cannot be read,
+        and Unavailable where it cannot be read now."""
+
+
+BASE_PART_BYTES = 64 * 1024
+"""Of a base: who gets it looks at each record."""
+
+
+async def base_parts(reader: LogReader, generation: Generation, part_bytes: int) -> AsyncGenerator[SnapshotBase, None]:
+    """All records of a base that stands still. Raises DataLoss, Unavailable."""
+    offset, most = Offset(0), min(part_bytes, BASE_PART_BYTES)
+    while records := await reader.read(
+        partial(read_part, generation=generation, offset=offset, max_bytes=most), generation, "a base"
+    ):
+        offset = Offset(records[-1][0] + 1)
+        yield SnapshotBase(records)
+
+
+def size_of(part: SnapshotBase) -> int:
+    """In bytes."""
+    return sum(len(value) for _, value in part.records)
+
+
+class SnapshotSender:
+    """Answers those who fetch, each at `bytes_per_s` at most."""
+
+    def __init__(self, replicas: ReplicaManager, reader: LogReader, bytes_per_s: int) -> None:
+        self._replicas = replicas
+        self._reader = reader
+        self.part_bytes = PART_BYTES
+        """About how much goes into one part."""
+        self._bytes_per_s = bytes_per_s
+        self._sending = Counter[bool]()
+        """The number of transfers in flight, by whether they carry the metadata."""
+        self.stats = Transfers()
+
+    async def send(self, group_id: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+        """The parts of a snapshot of this node's replica, as of now. Raises Overloaded, Unavailable, DataLoss."""
+        is_metadata = group_id == CONTROLLER_GROUP
+        if self._sending[is_metadata] >= AT_ONCE:
+            raise Overloaded(f"this node is sending {AT_ONCE} snapshots already", retry_after_ms=1000)
+        self._sending[is_metadata] += 1
+        try:
+            with self.stats.one():
+                group, cut = await self._cut(group_id, from_index)
+                with group.folding.held():
+                    async with aclosing(self._parts(group_id, cut)) as parts:
+                        async for part in parts:
+                            self.stats.carried(part)
+                            yield part
+        finally:
+            self._sending[is_metadata] -= 1
+            self._replicas.touch(group_id)  # its base has stood still
+
+    async def _parts(self, group_id: GroupId, cut: OutgoingSnapshot) -> AsyncGenerator[SnapshotPart, None]:
+        head = cut.head
+        _log.info("sending snapshot", group=group_id, first=head.first_index, last=head.meta.index)
+        yield head
+        if cut.has_base:
+            async with aclosing(base_parts(self._reader, cut.generation, self.part_bytes)) as records:
+                async for part in records:
+                    yield part
+                    await asyncio.sleep(size_of(part) / self._bytes_per_s)
+        index = head.first_index
+        while index <= head.meta.index:
+            entries = await self._read(group_id, cut, index)
+            index = LogIndex(entries[-1].index + 1)
+            yield SnapshotEntries(tuple(entries))
+            await asyncio.sleep(sum(entry.size for entry in entries) / self._bytes_per_s)
+        for ending in cut.ending(self.part_bytes):
+            yield ending
+
+    async def _cut(self, group_id: GroupId, from_index: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
+        """Under load something is often applied that is not durable here yet: wait for a moment without. The base may
+        have to be ``held`` from then on."""
+        failed: Replica | None = None
+        for _ in range(CUT_TRIES):
+            group = self._replicas.group(group_id)
+            if group is None:
+                break
+            try:
+                cut = capture_snapshot(group, from_index)
+            except StorageError as error:
+                if failed is group:  # the second time, as with any read
+                    self._replicas.rebuilder.found(group, str(error))
+                    raise DataLoss(f"the log of group {group_id} cannot be read on this node") from error
+                failed, cut = group, None
+            if cut is not None:
+                return group, cut
+            await asyncio.sleep(CUT_PAUSE_S)
+        raise Unavailable(f"this node has no replica of group {group_id} that could be copied now")
+
+    async def _read(self, group_id: GroupId, cut: OutgoingSnapshot, index: LogIndex) -> list[LogEntry]:
+        for is_last in (False, True):  # what is damaged stays damaged; a bit that was flipped on its way does not
+            try:
+                return await self._reader.read_entries(cut.generation, index, cut.head.meta.index, self.part_bytes)
+            except DataLoss as loss:
+                group = self._replicas.group(group_id)
+                # The row names the new generation as soon as a snapshot takes the place of this one.
+                if group is None or group.row.generation != cut.generation or group.row.raft_start > index:
+                    raise Unavailable(f"entry {index} of group {group_id} was trimmed meanwhile") from None
+                if is_last:
+                    self._replicas.rebuilder.found(group, loss.message)
+                    raise
+        raise AssertionError("the last try answers or raises")
+
+
+class SnapshotReceiver:
+    """Fetches what ``Installs`` orders. A fetch that fails is not tried again here: the leader's next order is."""
+
+    def __init__(self, replicas: ReplicaManager, fetch: Fetch) -> None:
+        self._replicas = replicas
+        self._fetch = fetch
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._turn = asyncio.Semaphore(AT_ONCE)
+        self.stats = Transfers()
+
+    def ordered(self, order: SnapshotFetch) -> None:
+        """Begin, soon."""
+        task = asyncio.get_running_loop().create_task(self._receive(order))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _receive(self, order: SnapshotFetch) -> None:
+        log = _log.bind(group=order.group, source=order.node, first=order.from_index)
+        try:
+            async with nullcontext() if order.group == CONTROLLER_GROUP else self._turn:
+                log.info("fetching snapshot")
+                with self.stats.one():
+                    await self._take_all(order)
+                log.info("snapshot fetched")
+        except (RaftmqError, ValueError) as error:
+            log.warning("snapshot not fetched", error=str(error))
+        except Exception:
+            # This task is not awaited: a bug would be silent, and the replica behind for ever.
+            log.exception("snapshot not fetched")
+            raise
+        finally:
+            self._replicas.installer.ended(order.group)
+
+    async def _take_all(self, order: SnapshotFetch) -> None:
+        loop = asyncio.get_running_loop()
+        async with aclosing(self._fetch(order.node, order.group, order.from_index)) as parts:
+            async for part in parts:
+                self.stats.carried(part)
+                written: asyncio.Future[None] = loop.create_future()
+                if self._replicas.installer.take(order.group, part, partial(_set_done, written)):
+                    return
+                try:
+                    async with asyncio.timeout(WRITTEN_TIMEOUT_S):
+                        await written
+                except TimeoutError:
+                    raise Unavailable("the disk of this node takes too long") from None
+        raise Unavailable("the stream ended before the snapshot did")
+
+
+def _set_done(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)

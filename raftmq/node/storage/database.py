@@ -1,0 +1,444 @@
+"""RocksDB with its sharp edges filed off: everything that touches the binding is here and in options.py.
+
+What the binding does that this module keeps from its callers:
+
+- A bound given to ``ReadOptions`` is not copied: options and bytes must live as long as the iterator. Its "lower
+  bound" sets the upper one. So: ``Cursor`` keeps both, knows only upper bounds, and checks every key.
+- A scan that meets a corrupt block just ends; only ``status()`` tells. ``Cursor`` asks at every end.
+- A step of a scan holds the GIL while it passes deleted rows. ``Cursor`` can limit their number (bounded_scan.py).
+- An inverted ``delete_range`` poisons the database for good. ``Batch`` asserts the order.
+- ``write`` waits in a write stall with the GIL held. It is set not to; "Write stall" then means that nothing
+  was applied, and becomes StorageStalled. So does a write for which there is no room: it is not even tried.
+- After any other failed write or sync nothing is known any more (a page whose fsync failed is marked clean). The
+  failure latches: every later call raises it again, as StorageExhausted where something had run out (shortage.py), and
+  as StorageError otherwise.
+- ``close`` flushes one family and leaves the database locked while any handle lives. ``Database`` owns them all.
+
+Snapshots are not used: an iterator of a snapshot ignores it. An open iterator *is* a snapshot.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from weakref import WeakSet
+
+from rocksdict import AccessType, Cache, ColumnFamily, Rdict, RdictIter, ReadOptions, WriteBatch
+
+from raftmq.node.interfaces import StorageError, StorageExhausted, StorageStalled
+from raftmq.node.storage.keys import Family
+from raftmq.node.storage.options import Tuning, database_options, family_options, forced, write_options
+from raftmq.node.storage.pace import Pace
+from raftmq.node.storage.shortage import check_room, storage_error
+
+_OF_THE_BINDING = "rocksdict-config.json"
+
+
+def linked(database: Path) -> TemporaryDirectory[str]:
+    """A directory with links to the files of `database`, to read it without writing anything beside them: the binding
+    writes a file of its own into every directory that it opens, also to read only.
+
+    Raises OSError, also where a file may not be read: whether that one is damaged is not known.
+    """
+    files = [file.absolute() for file in database.iterdir() if file.name != _OF_THE_BINDING]
+    for file in files:
+        with file.open("rb"):
+            pass
+    directory = TemporaryDirectory(prefix="raftmq-")
+    for file in files:
+        os.symlink(file, Path(directory.name) / file.name)
+    return directory
+
+
+Row = tuple[bytes, bytes]
+Range = tuple[Family, bytes, bytes]
+"""A family and bounds [begin, end) of keys."""
+
+LOOKUPS_AT_ONCE = 64
+STALL_PAUSE_S = 0.005
+"""While RocksDB takes nothing at all. Asking costs nothing then."""
+
+_AGE_CUTOFF = "blob_garbage_collection_age_cutoff"
+_START_OVER = (
+    ". Move the data directory away, start the node with an empty one, and run 'raftmq cluster repair-node' with its "
+    "number. Keep what was moved away until 'raftmq cluster status' shows all partitions in sync"
+)
+_DAMAGED = (
+    ". A file of the database is damaged, and must be rewritten: RocksDB will refuse all writes again and again"
+    + _START_OVER
+)
+"""What reads meet costs one replica. What RocksDB meets when it joins files ends the node, now or at its next start."""
+_GARBAGE_SHARE_MIN = 10
+"""Less than a tenth of garbage is not worth copying the rest."""
+
+
+class Batch:
+    """Changes that are applied in order, all or nothing, once."""
+
+    def __init__(self, handles: dict[Family, ColumnFamily]) -> None:
+        self._handles = handles
+        self.raw = WriteBatch(raw_mode=True)
+
+    def put(self, family: Family, key: bytes, value: bytes) -> None:
+        self.raw.put(key, value, self._handles[family])
+
+    def delete(self, family: Family, key: bytes) -> None:
+        self.raw.delete(key, self._handles[family])
+
+    def delete_range(self, family: Family, begin: bytes, end: bytes) -> None:
+        """Delete every key in [begin, end), which must not be empty or inverted."""
+        assert begin < end, f"inverted range in {family}: {begin.hex()} .. {end.hex()}"
+        self.raw.delete_range(begin, end, self._handles[family])
+
+
+class TooManySkips(StorageError):
+    """A cursor has met more deleted rows in one step than its limit allows, and cannot continue."""
+
+
+class Cursor:
+    """Rows of one range, in key order (or backwards), as they were when it was made. `skips_max` limits the deleted
+    rows that one step may pass; 0 means no limit."""
+
+    def __init__(
+        self,
+        gate: threading.Lock,
+        table: Rdict,
+        begin: bytes,
+        end: bytes,
+        *,
+        backwards: bool = False,
+        skips_max: int = 0,
+    ) -> None:
+        assert begin <= end, f"inverted range: {begin.hex()} .. {end.hex()}"
+        self._gate = gate
+        self._begin = begin
+        self._end = end
+        self._backwards = backwards
+        self._options = ReadOptions()
+        self._options.set_iterate_upper_bound(end)
+        self._options.set_max_skippable_internal_keys(skips_max)
+        self._iterator: RdictIter | None = table.iter(self._options)
+        self._target: bytes | None = begin
+        """Where the next step starts; None: one row further. Moved to late, because moving reads the value."""
+
+    def next(self) -> Row | None:
+        """The next row; None at the end. Raises StorageError."""
+        with self._gate:
+            if self._iterator is None:
+                raise StorageError("the store was closed under a scan")
+            try:
+                return self._step(self._iterator)
+            except StorageError:
+                raise
+            except Exception as error:
+                if "Too many internal keys skipped" in str(error):
+                    raise TooManySkips(str(error)) from error
+                raise storage_error("a scan failed", error) from error
+
+    def seek(self, key: bytes) -> None:
+        """Go on with the first row at or after `key`."""
+        assert self._begin <= key
+        assert not self._backwards
+        self._target = key
+
+    def __iter__(self) -> Iterator[Row]:
+        while (row := self.next()) is not None:
+            yield row
+
+    def drop(self) -> None:
+        """Let go of the database; the gate must be held."""
+        self._iterator = None
+
+    def _step(self, iterator: RdictIter) -> Row | None:
+        if self._target is not None:
+            if self._backwards:
+                iterator.seek_to_last()
+            else:
+                iterator.seek(self._target)
+            self._target = None
+        elif not iterator.valid():
+            return None
+        elif self._backwards:
+            iterator.prev()
+        else:
+            iterator.next()
+        if not iterator.valid():
+            iterator.status()
+            return None
+        key: bytes = iterator.key()
+        if self._backwards and key < self._begin:
+            return None
+        if not self._begin <= key < self._end:
+            raise StorageError(f"a scan of {self._begin.hex()} .. {self._end.hex()} came upon {key.hex()}")
+        return key, iterator.value()
+
+
+class Database:
+    """One open RocksDB. Writes, syncs and close come from one thread at a time, reads from any."""
+
+    def __init__(
+        self, path: Path, tuning: Tuning, *, create: bool, read_only: bool = False, whole: bool = False
+    ) -> None:
+        """`whole`: refuse a write-ahead log that does not end with a whole record, as one does after a crash. Raises
+        StorageError where RocksDB refuses, and OSError where there is no way to look with `read_only`."""
+        self._cache_bytes = tuning.block_cache
+        self._caches = {family: Cache(self._cache_bytes) for family in Family}
+        self._links = linked(path) if read_only else None
+        try:
+            access = AccessType.read_only(False) if read_only else AccessType.read_write()
+            options = database_options(tuning, create=create, whole=whole)
+            place = str(path) if self._links is None else self._links.name
+            self._rocks = Rdict(place, options, family_options(tuning, self._caches), access)
+            self._tables = {family: self._rocks.get_column_family(family.value) for family in Family}
+            self._handles = {family: self._rocks.get_column_family_handle(family.value) for family in Family}
+        except Exception as error:
+            if self._links is not None:
+                self._links.cleanup()
+            if "Corruption" in str(error):
+                raise StorageError(f"RocksDB does not open {path}: {error}{_START_OVER}") from error
+            raise storage_error(f"RocksDB does not open {path}", error) from error
+        self._write_options = write_options()
+        self._age_cutoff = tuning.blob_age_cutoff
+        self._gate = threading.Lock()
+        # Weak: a scan that was asked for and never begun pins nothing once it is forgotten.
+        self._cursors: WeakSet[Cursor] = WeakSet()
+        self._failure: StorageError | StorageExhausted | None = None
+        self._closed = False
+        self._path = path
+        self._pace = Pace(self._delayed_rate)
+
+    # -- state -------------------------------------------------------------------------------------------------
+
+    def check(self) -> None:
+        """Raise the same error again after a failure, and StorageError after close."""
+        if self._failure is not None:
+            raise type(self._failure)(f"the store has failed before: {self._failure}")
+        if self._closed:
+            raise StorageError("the store is closed")
+
+    @property
+    def usable(self) -> bool:
+        """Neither failed nor closed."""
+        return self._failure is None and not self._closed
+
+    def fail(self, what: str, error: Exception) -> StorageError | StorageExhausted:
+        """Latch a failure; what is returned is to be raised."""
+        if "Corruption" in str(error):
+            self._failure = StorageError(f"{what}: {error}{_DAMAGED}")
+        else:
+            self._failure = storage_error(what, error)
+        return self._failure
+
+    @property
+    def sequence(self) -> int:
+        """Number of the newest write, synced or not. Never falls, unless writes are lost."""
+        self.check()
+        return self._rocks.latest_sequence_number()
+
+    # -- writing -----------------------------------------------------------------------------------------------
+
+    def batch(self) -> Batch:
+        """Raises StorageStalled while it could not be written anyway."""
+        if wait_s := self._pace.wait_s():
+            raise StorageStalled("RocksDB slows writes down: its compactions are behind", wait_s)
+        return Batch(self._handles)
+
+    def write(self, batch: Batch, *, wait: bool = False) -> None:
+        """Apply, not durable. The batch is used up, whatever happens. Raises StorageStalled or StorageError.
+
+        `wait`: rather stand in a write stall, with the GIL held; for the time before anything else runs.
+        """
+        self.check()
+        size = batch.raw.size_in_bytes()
+        if not wait:
+            check_room(self._path, size)
+        try:
+            self._rocks.write(batch.raw, None if wait else self._write_options)
+        except Exception as error:
+            if "Write stall" in str(error):
+                self._pace.refused(size)
+                raise StorageStalled(str(error), self._pace.wait_s() or STALL_PAUSE_S) from error
+            raise self.fail("a write failed", error) from error
+        self._pace.taken(size)
+
+    def sync(self) -> None:
+        """Make every write durable; other threads run meanwhile. Raises StorageError."""
+        self.check()
+        try:
+            self._rocks.flush_wal(True)
+        except Exception as error:
+            raise self.fail("a sync failed", error) from error
+
+    def flush(self, family: Family) -> None:
+        """Move a family's rows from the write-ahead log to table files, durably. Raises StorageError, or
+        StorageExhausted, after which nothing has changed."""
+        self.check()
+        try:
+            self._tables[family].flush()
+        except Exception as error:
+            raise self._unfinished(f"a flush of {family} failed", error) from error
+
+    def compact(self, family: Family, spare: int) -> None:
+        """Rewrite a family's files without what was deleted; other threads run meanwhile. Raises as ``flush`` does.
+
+        A blob file goes only when no value in it is alive. `spare`: so many bytes of live values may be copied out of
+        the oldest blob files to that end, before any of them goes.
+        """
+        self.check()
+        table = self._tables[family]
+        try:
+            table.compact_range(None, None)
+            stored = table.property_int_value("rocksdb.live-blob-file-size") or 0
+            garbage = table.property_int_value("rocksdb.live-blob-file-garbage-size") or 0
+            if garbage * _GARBAGE_SHARE_MIN > stored:
+                table.set_options({_AGE_CUTOFF: str(min(1.0, spare / stored))})
+                try:
+                    table.compact_range(None, None, forced())
+                finally:
+                    table.set_options({_AGE_CUTOFF: str(self._age_cutoff)})
+        except Exception as error:
+            raise self._unfinished(f"a compaction of {family} failed", error) from error
+
+    @property
+    def unflushed_bytes(self) -> int:
+        """What flushes of all families would write, at most."""
+        self.check()
+        return sum(table.property_int_value("rocksdb.cur-size-all-mem-tables") or 0 for table in self._tables.values())
+
+    @property
+    def cached_bytes(self) -> int:
+        """What was read from files, and is kept for the next reader."""
+        return sum(cache.get_usage() for cache in self._caches.values())
+
+    def empty_caches(self) -> None:
+        """Forget all that no reader holds at the moment."""
+        for cache in self._caches.values():
+            cache.set_capacity(0)
+            cache.set_capacity(self._cache_bytes)
+
+    def _delayed_rate(self) -> int:
+        """Bytes a second that RocksDB lets through; 0 while it holds nothing back."""
+        return self._tables[Family.NODE].property_int_value("rocksdb.actual-delayed-write-rate") or 0
+
+    def _unfinished(self, what: str, error: Exception) -> StorageError | StorageExhausted:
+        """Flushes and compactions write new files, and let go of the old ones at their end: where something has run
+        out, all is as before. Whether RocksDB still takes writes, the next one tells."""
+        failure = storage_error(what, error)
+        return failure if isinstance(failure, StorageExhausted) else self.fail(what, error)
+
+    # -- reading -----------------------------------------------------------------------------------------------
+
+    def get(self, family: Family, key: bytes) -> bytes | None:
+        """Raises StorageError."""
+        with self._gate:
+            self.check()
+            try:
+                value: bytes | None = self._tables[family].get(key)
+            except Exception as error:
+                raise storage_error(f"a read of {family} failed", error) from error
+            return value
+
+    def get_all(self, family: Family, keys: list[bytes]) -> list[bytes | None]:
+        """The value at each key, looked up by ``LOOKUPS_AT_ONCE``: other reads wait meanwhile. Raises StorageError."""
+        values: list[bytes | None] = []
+        for first in range(0, len(keys), LOOKUPS_AT_ONCE):
+            with self._gate:
+                self.check()
+                try:
+                    values += self._tables[family].get(keys[first : first + LOOKUPS_AT_ONCE])  # type: ignore[arg-type]
+                except Exception as error:
+                    raise storage_error(f"a read of {family} failed", error) from error
+        return values
+
+    def cursor(self, family: Family, begin: bytes, end: bytes, *, skips_max: int = 0) -> Cursor:
+        """Rows of one range as they are now, for as long as needed: to be handed back to ``release``."""
+        with self._gate:
+            return self._cursor(family, begin, end, skips_max=skips_max)
+
+    @contextmanager
+    def scan(self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False) -> Iterator[Cursor]:
+        """Rows of one range as they are now, for the time of a block."""
+        with self._gate:
+            cursor = self._cursor(family, begin, end, backwards=backwards)
+        try:
+            yield cursor
+        finally:
+            self.release(cursor)
+
+    @contextmanager
+    def scans(self, ranges: Sequence[Range]) -> Iterator[list[Cursor]]:
+        """Rows of several ranges, all as of one instant, for the time of a block.
+
+        Each cursor is a snapshot of its own family only, so they are made again until no write came between.
+        """
+        with self._gate:
+            cursors = self._made_at_once(ranges)
+        try:
+            yield cursors
+        finally:
+            for cursor in cursors:
+                self.release(cursor)
+
+    def release(self, cursor: Cursor) -> None:
+        """Let go of what a cursor pins. Idempotent."""
+        with self._gate:
+            cursor.drop()
+            self._cursors.discard(cursor)
+
+    def _made_at_once(self, ranges: Sequence[Range]) -> list[Cursor]:
+        while True:
+            before = self.sequence
+            cursors = [self._cursor(*limits) for limits in ranges]
+            if self.sequence == before:
+                return cursors
+            for cursor in cursors:
+                cursor.drop()
+                self._cursors.discard(cursor)
+
+    def _cursor(
+        self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False, skips_max: int = 0
+    ) -> Cursor:
+        self.check()
+        cursor = Cursor(self._gate, self._tables[family], begin, end, backwards=backwards, skips_max=skips_max)
+        self._cursors.add(cursor)
+        return cursor
+
+    # -- the end -----------------------------------------------------------------------------------------------
+
+    def close(self, *, flush: bool = True) -> None:
+        """Flush every family, let go of every handle, close. Idempotent. After a failure: only let go.
+
+        Raises StorageError where a flush fails; the database is closed all the same.
+        """
+        if self._closed:
+            return
+        try:
+            if flush and self.usable:
+                for family in Family:
+                    self.flush(family)
+        finally:
+            self._let_go()
+
+    def _let_go(self) -> None:
+        """The families' tables are dropped, not closed: to close one flushes it."""
+        with self._gate:
+            self._closed = True
+            for cursor in self._cursors:
+                cursor.drop()
+            self._cursors.clear()
+            self._handles.clear()
+            self._tables.clear()
+            rocks = self._rocks
+            del self._rocks
+            try:
+                rocks.close()
+                if self._links is not None:
+                    self._links.cleanup()
+            except Exception as error:
+                # After a failed write close complains about it once more: that is known.
+                if self._failure is None:
+                    raise self.fail("close failed", error) from error

@@ -1,0 +1,221 @@
+"""The data directory: who owns it, what lies in it, who has it open.
+
+::
+
+    <data>/           mode 0700, locked (flock) while a store has it open
+      marker          tail marker (marker.py); made before the database, so that its absence means something
+      marker.new      a marker being made
+      db/             RocksDB
+
+The mode is set again at each open: before each start systemd gives the directory of ``StateDirectory=`` 0755, and
+Kubernetes gives a volume to the group of ``fsGroup``, with all that is in it. A volume's own root belongs to another
+user; where that one may be written, the node works in a directory of its own inside it, ``<data>/data/``.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import structlog
+
+from raftmq.common.auth import audit
+from raftmq.node.interfaces import StorageRefused
+from raftmq.node.storage.marker import sync_directory
+from raftmq.node.storage.shortage import is_shortage, storage_error
+
+MARKER = "marker"
+DATABASE = "db"
+_OURS = frozenset({MARKER, MARKER + ".new", DATABASE, *audit.files()})
+_IGNORED = frozenset({"lost+found"})
+INNER = "data"
+"""Directory of our own inside one that is not."""
+
+_log = structlog.get_logger(__name__)
+
+
+class DataDirectory:
+    """A directory that was checked and is locked by this process until ``release``.
+
+    ``path`` is where the files are: what was named, or the directory of our own inside it.
+    """
+
+    def __init__(self, path: Path, *, create: bool = True) -> None:
+        """Make the directory where there is none, and check it; or only lock it. Raises StorageRefused."""
+        self.path = path
+        try:
+            if create:
+                _let_us_in(path)
+            self.path = path = _place(path)
+            if create:
+                _make(path)
+                _let_us_in(path)
+            self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
+        except OSError as error:
+            if is_shortage(error):
+                raise storage_error(f"{path} cannot be used", error) from error
+            raise StorageRefused(
+                f"{path} cannot be used as a data directory ({error.strerror}): name a real directory, not a "
+                "link to one, that this user may write to"
+            ) from error
+        try:
+            self._lock()
+            if create:
+                self._check()
+        except BaseException:
+            self.release()
+            raise
+
+    @property
+    def marker(self) -> Path:
+        return self.path / MARKER
+
+    @property
+    def database(self) -> Path:
+        return self.path / DATABASE
+
+    @property
+    def has_database(self) -> bool:
+        return os.path.lexists(self.database)
+
+    @property
+    def has_marker(self) -> bool:
+        return os.path.lexists(self.marker)
+
+    def release(self) -> None:
+        """Give up the lock. Idempotent."""
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
+
+    def _lock(self) -> None:
+        try:
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise StorageRefused(
+                f"{self.path} is in use by a running process: stop that node first, or give this one a "
+                "directory of its own"
+            ) from None
+
+    def _check(self) -> None:
+        for danger in self._dangers():
+            raise StorageRefused(danger)
+        self._close_to_others()
+        for path in self._content():
+            _let_us_in(path)
+
+    def problems(self) -> Iterator[str]:
+        """What is wrong with this directory, each with what to do."""
+        yield from self._dangers()
+        if self._names() and self._mode & 0o077:
+            yield f"{self.path} is open to other users: chmod 700 it, or start the node, which does so"
+
+    def _dangers(self) -> Iterator[str]:
+        """Why a node must not work in this directory."""
+        status, names = os.fstat(self._descriptor), self._names()
+        is_foreign = status.st_uid != os.geteuid()
+        if strange := sorted(names - _OURS - ({INNER} if is_foreign else set())):
+            yield (
+                f"{self.path} holds something that is not raftmq's ({', '.join(strange[:5])}): move it away, or "
+                "name an empty directory"
+            )
+        if is_foreign:
+            yield (
+                f"{self.path} belongs to user {status.st_uid}, this process runs as {os.geteuid()}: start it as "
+                "the owner, or change the owner (chown -R)"
+            )
+        for name in sorted(names):
+            if stat.S_ISLNK(os.lstat(self.path / name).st_mode):
+                yield f"{self.path / name} is a symbolic link: put the real thing in its place"
+        if self._mode & 0o022:
+            for path in self._content():
+                if (owner := _owner(path)) != os.geteuid():
+                    yield (
+                        f"{self.path} could be written by other users, and {path} belongs to user {owner}: if that is "
+                        "the node's own, change its owner (chown -R)"
+                    )
+                    return
+
+    def _close_to_others(self) -> None:
+        """Take back what others were given. Some file systems keep no modes: there, the mount decides."""
+        before = self._mode
+        if before == 0o700:
+            return
+        with suppress(OSError):  # the mode tells what came of it
+            os.fchmod(self._descriptor, 0o700)
+        if before & 0o077 and self._names():
+            _log.warning(
+                "the data directory was open to other users",
+                path=str(self.path),
+                mode=f"{before:04o}",
+                now=f"{self._mode:04o}",
+            )
+
+    def _content(self) -> Iterator[Path]:
+        """All files and directories, those that hold others first."""
+        for name in sorted(self._names()):
+            yield self.path / name
+        if self.database.is_dir() and not self.database.is_symlink():
+            yield from (self.database / name for name in os.listdir(self.database))
+
+    @property
+    def _mode(self) -> int:
+        return stat.S_IMODE(os.fstat(self._descriptor).st_mode)
+
+    def _names(self) -> set[str]:
+        return set(os.listdir(self._descriptor)) - _IGNORED
+
+
+def _make(path: Path) -> None:
+    """Make `path`, and its parents, durably; whatever the umask, `path` itself with mode 0700."""
+    if os.path.lexists(path):
+        return
+    for missing in reversed([parent for parent in path.parents if not parent.exists()]):
+        missing.mkdir(exist_ok=True)
+        sync_directory(missing.parent)
+    path.mkdir(mode=0o700, exist_ok=True)
+    path.chmod(0o700)
+    sync_directory(path.parent)
+
+
+def _place(path: Path) -> Path:
+    """Where the files of a node are that was told to use `path`."""
+    if any(os.path.lexists(path / name) for name in _OURS) or path.is_symlink() or not path.is_dir():
+        return path
+    inner = path / INNER
+    if os.path.lexists(inner / MARKER) or os.path.lexists(inner / DATABASE):
+        return inner
+    owner = _owner(path)
+    if owner == os.geteuid() or not _may_write(path):
+        return path
+    if set(os.listdir(path)) - _IGNORED - {INNER}:
+        return path  # another user's directory
+    _log.info("the data directory belongs to another user: using one inside it", path=str(inner), owner=owner)
+    return inner
+
+
+def _owner(path: Path) -> int:
+    return os.lstat(path).st_uid
+
+
+def _may_write(path: Path) -> bool:
+    """Whether this user is meant to. Root always can: where only the owner may, root was started by mistake."""
+    is_shared = os.lstat(path).st_mode & 0o022
+    return os.access(path, os.W_OK | os.X_OK, effective_ids=True) and bool(is_shared or os.geteuid())
+
+
+def _let_us_in(path: Path) -> None:
+    """Give the owner back what the owner needs, if that is this user."""
+    try:
+        status = os.lstat(path)
+    except FileNotFoundError:
+        return
+    needed = 0o700 if stat.S_ISDIR(status.st_mode) else 0o600
+    lacks = needed & ~status.st_mode
+    if lacks and status.st_uid == os.geteuid() and not stat.S_ISLNK(status.st_mode):
+        with suppress(OSError):  # the next open says what is wrong
+            path.chmod(stat.S_IMODE(status.st_mode) | needed)

@@ -1,0 +1,112 @@
+"""How RocksDB is set up. Each value has its reason beside it; they were chosen by measuring, not by taste."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+
+from rocksdict import (
+    BlockBasedOptions,
+    BottommostLevelCompaction,
+    Cache,
+    CompactOptions,
+    DBRecoveryMode,
+    Options,
+    WriteOptions,
+)
+
+from raftmq.common.frozen import frozen
+from raftmq.node.storage import descriptors
+from raftmq.node.storage.keys import Family
+
+MIB = 1 << 20
+_PRESET = Path(__file__).parent / "rocksdb"
+"""An options file, for what the binding cannot set: names and sizes of synced write-ahead logs are kept, and
+looked for at every open. Without that, what stood in one of several may be gone unnoticed, votes among it."""
+
+
+@frozen
+class Tuning:
+    """Sizes in bytes. Tests make them small; nothing else should change them."""
+
+    data_memtable: int = 64 * MIB
+    """Of ``log`` and ``payload``. Larger ones were not faster and made a restart slower."""
+    data_memtables: int = 4
+    """So that a slow flush does not stall writes."""
+    small_memtable: int = 16 * MIB
+    block_cache: int = 32 * MIB
+    """Of each family, for what was read from its files: RocksDB's own default."""
+    wal_total: int = 256 * MIB
+    """Memtables of small families never fill and would pin every write-ahead log: a restart after a crash
+    would then replay gigabytes."""
+    blob_from: int = 1024
+    """Larger payloads go to blob files: each byte is then written twice at most, not at every compaction."""
+    blob_age_cutoff: float = 0.05
+    """Share of the oldest blob files whose live values a compaction rewrites. Low: a log is dropped in the order
+    in which it was written, so the oldest files are soon empty as a whole, and rewriting is waste."""
+
+    @classmethod
+    def of(cls, capacity: int) -> Tuning:
+        """For a file system of so many bytes. On one below 4 GiB less is kept in memory and in write-ahead logs, which
+        would else take up most of it, and leave no room to delete."""
+        full = cls()
+        return cls(
+            data_memtable=min(full.data_memtable, max(MIB, capacity // 64)),
+            small_memtable=min(full.small_memtable, max(MIB, capacity // 256)),
+            wal_total=min(full.wal_total, max(4 * MIB, capacity // 16)),
+        )
+
+
+def database_options(tuning: Tuning, *, create: bool, whole: bool = False) -> Options:
+    """Options of the database as a whole. `whole`: a write-ahead log that ends with half a record is refused."""
+    options, _ = Options.load_latest(str(_PRESET))
+    if whole:
+        options.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())
+    options.create_if_missing(create)
+    options.create_missing_column_families(create)
+    options.set_max_total_wal_size(tuning.wal_total)
+    # By default no file is ever closed again, and there are some 15 to 30 for each GB. RocksDB deducts ten for itself.
+    options.set_max_open_files(descriptors.for_store(descriptors.limit()) + 10)
+    # RocksDB's own diary, not the write-ahead log.
+    options.set_keep_log_file_num(4)
+    options.set_max_log_file_size(8 * MIB)
+    return options
+
+
+def family_options(tuning: Tuning, caches: Mapping[Family, Cache]) -> dict[str, Options]:
+    """Options of each column family. All of them must be named at every open."""
+    return {family.value: _family(family, tuning, caches[family]) for family in Family}
+
+
+def _family(family: Family, tuning: Tuning, cache: Cache) -> Options:
+    options, table = Options(raw_mode=True), BlockBasedOptions()
+    table.set_block_cache(cache)
+    options.set_block_based_table_factory(table)
+    if family not in (Family.LOG, Family.PAYLOAD):
+        options.set_write_buffer_size(tuning.small_memtable)
+        return options
+    options.set_write_buffer_size(tuning.data_memtable)
+    options.set_max_write_buffer_number(tuning.data_memtables)
+    if family is Family.PAYLOAD:
+        # Only here: a scan over keys with values in blob files reads the values, and `log` is there to be scanned.
+        options.set_enable_blob_files(True)
+        options.set_min_blob_size(tuning.blob_from)
+        options.set_enable_blob_gc(True)
+        options.set_blob_gc_age_cutoff(tuning.blob_age_cutoff)
+    return options
+
+
+def forced() -> CompactOptions:
+    """To rewrite the lowest level too: only then are values of old blob files moved."""
+    options = CompactOptions()
+    options.set_bottommost_level_compaction(BottommostLevelCompaction.force())
+    return options
+
+
+def write_options() -> WriteOptions:
+    """Never ``sync``: that would hold the GIL for the whole fsync. A stall is to be an error, not a wait (with the
+    GIL held)."""
+    options = WriteOptions()
+    options.sync = False
+    options.no_slowdown = True
+    return options

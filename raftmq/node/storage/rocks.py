@@ -1,0 +1,188 @@
+"""``RocksStore``: a node's disk in one RocksDB, with a tail marker beside it. See the README of this package."""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+
+from raftmq.common.ids import BootCount, Generation, GroupId, NodeId, Term
+from raftmq.node.interfaces import (
+    PutNode,
+    ReplicaRow,
+    StorageError,
+    StorageExhausted,
+    StorageRefused,
+    StoreIdentity,
+    WriteOp,
+)
+from raftmq.node.storage.changes import BatchBuilder, Tails
+from raftmq.node.storage.directory import DataDirectory
+from raftmq.node.storage.keys import REPLICA_FAMILIES, Family, node_key
+from raftmq.node.storage.opening import Opened, open_disk, read_replicas, suspect_all
+from raftmq.node.storage.options import Tuning
+from raftmq.node.storage.reading import StoredLogs
+from raftmq.node.storage.shortage import ROOM_BYTES, capacity, free_bytes, is_shortage, storage_error
+
+SETTLE_EVERY_S = 0.05
+"""How far the marker on disk may lag behind the log while there is work; without work ``settle`` is called for it."""
+_WORTH_FILES_BYTES = 2 * 1024 * 1024
+"""Tables that are all but empty count for one MB."""
+
+
+class RocksStore(StoredLogs):
+    """``interfaces.Store`` on a data directory. One process at a time; a failed write or sync is final.
+
+    Reads may come from any thread, at any moment; after ``close`` they raise StorageError, and an iterator that
+    was not finished by then does so at its next step.
+    """
+
+    def __init__(self, path: str | Path, *, node: NodeId, tuning: Tuning | None = None) -> None:
+        """Open the directory, or make it. `node`: who this process is; the directory remembers it.
+
+        Raises StorageRefused, or StorageExhausted where that may be over by itself, with a text that says what to do.
+        """
+        self._directory = DataDirectory(Path(path))
+        opened = self._open(node, tuning or Tuning.of(capacity(self._directory.path)))
+        super().__init__(opened.database)
+        self._marker = opened.marker
+        self._settled_at = time.monotonic()
+        self._closed = False
+        self._tails = Tails(opened.database)
+        self._generations: dict[GroupId, Generation] = {
+            row.group: row.generation for row in read_replicas(opened.database)
+        }
+        self._term, self._groups = opened.marker.mark.term, opened.marker.mark.groups
+        self.suspect_reason = opened.suspect_reason
+        """Why this disk was found suspect at this open, for people; None: it was not."""
+        self.identity = StoreIdentity(
+            opened.disk.store_id, opened.disk.boot_count, opened.suspect_reason is not None, opened.disk.lost
+        )
+
+    def _open(self, node: NodeId, tuning: Tuning) -> Opened:
+        try:
+            # To open a database is to write, and each attempt would leave its traces.
+            if free_bytes(self._directory.path) < ROOM_BYTES:
+                raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            return open_disk(self._directory, node, tuning)
+        except BaseException as error:
+            self._directory.release()
+            if isinstance(error, OSError) and is_shortage(error):
+                raise storage_error(f"{self._directory.path} cannot be opened", error) from error
+            if isinstance(error, StorageError | OSError):
+                raise StorageRefused(f"{self._directory.path} cannot be opened: {error}") from error
+            raise
+
+    @property
+    def directory(self) -> Path:
+        """Where the node's files are."""
+        return self._directory.path
+
+    def node_value(self, name: str) -> bytes | None:
+        return self._database.get(Family.NODE, node_key(name))
+
+    def replicas(self) -> list[ReplicaRow]:
+        return read_replicas(self._database)
+
+    # -- writes: from one thread at a time -------------------------------------------------------------------------
+
+    def write(self, ops: Sequence[WriteOp]) -> None:
+        self._database.check()
+        builder = BatchBuilder(self._database.batch(), self._tails, self._generations)
+        for op in ops:
+            builder.add(op)
+        self._database.write(builder.finish())
+        self._tails.update(builder.tails)
+        for group, generation in builder.generations.items():
+            if generation is None:
+                self._generations.pop(group, None)
+            else:
+                self._generations[group] = generation
+        self._term = max(self._term, builder.term)
+        self._groups = max(self._groups, builder.groups)
+
+    def sync(self) -> None:
+        """The marker is made durable at most once in ``SETTLE_EVERY_S``: it is a second file, and its sync would stand
+        in the way of every acknowledgement. Ceilings are the exception; see the README."""
+        sequence = self._database.sequence
+        if sequence == self._marker.mark.sequence:
+            self.settle()
+            return
+        if not self._marker.mark.covers(self._term, self._groups):
+            # Ceilings first: a vote in this term, or in this group, may be answered as soon as the sync is done.
+            self._note(self._marker.mark.sequence)
+            self.settle()
+        elif time.monotonic() - self._settled_at >= SETTLE_EVERY_S:
+            self.settle()
+        self._database.sync()
+        self._note(sequence)
+
+    def settle(self) -> None:
+        self._database.check()
+        try:
+            self._marker.settle()
+            self._settled_at = time.monotonic()
+        except OSError as error:
+            raise self._database.fail("the tail marker cannot be synced", error) from error
+
+    def suspect_all(self, term: Term, boot_count: BootCount, ops: Sequence[PutNode]) -> None:
+        suspect_all(self._database, term, boot_count, {node_key(op.name): op.value for op in ops})
+
+    @property
+    def unflushed_bytes(self) -> int:
+        """What is in memory until it is written to files. Raises StorageError."""
+        return self._database.unflushed_bytes
+
+    @property
+    def memory_bytes(self) -> int:
+        """What `give_back` would free. Raises StorageError."""
+        return self._database.unflushed_bytes + self._database.cached_bytes
+
+    def give_back(self) -> None:
+        """Forget what was read, and `flush` unless that would make files of next to nothing. Raises as it does."""
+        self._database.empty_caches()
+        if self._database.unflushed_bytes > _WORTH_FILES_BYTES:
+            self.flush()
+
+    def flush(self) -> None:
+        """Write to files what is in memory for them. Takes up to seconds, on a thread of its own, beside reads and
+        writes. Raises StorageError, or StorageExhausted where there is no room."""
+        if free_bytes(self._directory.path) < self._database.unflushed_bytes + ROOM_BYTES:
+            raise StorageExhausted("there is no room on the disk for what is in memory")
+        for family in REPLICA_FAMILIES:
+            self._database.flush(family)
+
+    def reclaim(self, spare: int) -> None:
+        """Give the room of removed rows back to the file system. Takes seconds, on a thread of its own, beside reads
+        and writes; takes up to `spare` bytes more before it gives any. Raises StorageError, or StorageExhausted where
+        there is no room to make room: another time, then."""
+        if free_bytes(self._directory.path) < self._database.unflushed_bytes + ROOM_BYTES:
+            raise StorageExhausted("what was deleted takes up room until there is enough to write what is in memory")
+        for family in REPLICA_FAMILIES:
+            self._database.flush(family)
+        for family in REPLICA_FAMILIES:
+            self._database.compact(family, spare)
+
+    def _note(self, sequence: int) -> None:
+        mark = replace(self._marker.mark, sequence=sequence, term=self._term, groups=self._groups)
+        try:
+            self._marker.note(mark)
+        except OSError as error:
+            raise self._database.fail("the tail marker cannot be written", error) from error
+
+    def close(self) -> None:
+        """Flush, close, unlock. Idempotent. After a failure nothing is flushed. Raises StorageError."""
+        if self._closed:
+            return
+        self._closed = True
+        with ExitStack() as stack:
+            stack.callback(self._directory.release)
+            stack.callback(self._marker.close)
+            stack.callback(self._database.close)
+            if self._database.usable:
+                self.sync()
+                self.settle()

@@ -1,0 +1,103 @@
+"""Is the base of a compacted partition whole? Its rows are read once, and say what the others must be.
+
+record     checksum, an offset that the base may have, and the row of its key leads to it
+digest     the sum of the records' hashes, their number and size, is what the base's own row says
+key        for each key a record has, and for no other
+deletion   the same for records without a value
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from google.protobuf.message import DecodeError
+
+from raftmq.common.ids import Generation, Offset
+from raftmq.core.records.base import (
+    DELETION,
+    KEY,
+    RECORD,
+    ROW,
+    BaseRow,
+    CorruptBase,
+    WholeBatch,
+    decode_kept,
+    deletion_key,
+    encode_indexed,
+    hash_of_key,
+    hash_of_record,
+    key_offset,
+)
+from raftmq.node.storage.reading import StoredLogs
+from raftmq.v1 import types_pb2
+
+_END = b"\4"
+"""After all kinds of rows."""
+
+
+def check_base(logs: StoredLogs, generation: Generation, log_begins: Offset, problem: Callable[[str], None]) -> str:
+    """Call `problem` for everything that is wrong. Returns a note, empty where there is no base. Raises StorageError
+    where it cannot be read on. `log_begins`: the first offset in the replica's log."""
+    (found,) = logs.held_values(generation, [ROW])
+    if found is None:
+        if next(logs.held(generation, b"", b"\xff"), None) is not None:
+            problem("there are rows of a base without its own")
+        return ""
+    try:
+        row = BaseRow.decode(found)
+    except CorruptBase as error:
+        problem(str(error))
+        return ""
+    if row.before < log_begins:
+        problem(f"the base ends at offset {row.before}, the log begins at {log_begins}")
+    _Check(logs, generation, row, problem).records()
+    return f"compacted: {row.records:,} records are left of those before offset {row.before:,}"
+
+
+class _Check:
+    def __init__(self, logs: StoredLogs, generation: Generation, row: BaseRow, problem: Callable[[str], None]) -> None:
+        self._logs = logs
+        self._generation = generation
+        self._row = row
+        self._problem = problem
+        self._keys = self._deletions = 0
+
+    def records(self) -> None:
+        row, found = self._row, BaseRow(self._row.before, self._row.deletions_before, self._row.log_start)
+        for key, value in self._logs.held(self._generation, RECORD, KEY):
+            try:
+                offset, kept = key_offset(key), decode_kept(value)
+                digest = hash_of_record(offset, value)
+                found = found.changed(kept.count, len(value), int.from_bytes(digest, "big"))
+                if not row.log_start <= offset < row.before:
+                    self._problem(f"the base has a record of offset {offset}, which lies outside of it")
+                if not isinstance(kept.content, WholeBatch):
+                    self._record(offset, types_pb2.Record.FromString(kept.content), len(value), digest)
+            except (CorruptBase, DecodeError) as error:
+                self._problem(f"the base, row {key.hex()}: {error}")
+        if found != row:
+            self._problem(
+                f"the base holds {found.records} records with {found.size} bytes and digest {found.digest:032x}; its "
+                f"own row says {row.records}, {row.size} and {row.digest:032x}"
+            )
+        self._expect(KEY, DELETION, self._keys, "keys")
+        self._expect(DELETION, _END, self._deletions, "deletions")
+
+    def _record(self, offset: Offset, record: types_pb2.Record, size: int, digest: bytes) -> None:
+        if not record.HasField("key"):
+            return
+        key, is_deletion = hash_of_key(record.key), not record.HasField("value")
+        by_key, by_offset = self._logs.held_values(self._generation, [KEY + key, deletion_key(offset)])
+        if by_key != encode_indexed(offset, size, is_deletion, digest):
+            self._problem(f"the base does not know the record at offset {offset} as the newest of its key")
+        else:
+            self._keys += 1
+        if by_offset != (key if is_deletion else None):
+            self._problem(f"the base is wrong about whether the record at offset {offset} is a deletion")
+        else:
+            self._deletions += is_deletion
+
+    def _expect(self, begin: bytes, end: bytes, count: int, what: str) -> None:
+        found = sum(1 for _ in self._logs.held(self._generation, begin, end))
+        if found != count:
+            self._problem(f"the base knows {found} {what}, its records have {count}")

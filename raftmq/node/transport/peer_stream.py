@@ -1,0 +1,321 @@
+"""One outgoing stream: dialled, greeted, filled, and dialled again when it ends.
+
+    pause --> dial --> hello --> accepted --> pump ... ended --> probe --> pause
+      ^                  |       on_peer_up                      on_peer_lost if proven
+      '--- refused, timeout                                                 |
+      '---------------------------------------------------------------------'
+
+A frame is written to the socket within ``send``. It waits in the queue only while the stream has no room.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import structlog
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import BootCount, NodeId
+from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.interfaces import Channel, Frame, PeerInfo
+from raftmq.node.transport.calls import BULK_PINGS, PINGS, SEND, why_not
+from raftmq.node.transport.codec import encode_frame
+from raftmq.node.transport.probe import ProbeResult, probe
+from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
+from raftmq.node.transport.wire import headers
+from raftmq.node.transport.wire.asking import Asking, Dialled, dial, hang_up
+from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
+
+if TYPE_CHECKING:
+    from raftmq.node.transport.transport import GrpcTransport
+
+PROTOCOL_VERSION = 1
+BOOT_METADATA = "raftmq-boot"
+"""Initial metadata of an accepted stream: the boot count of the process that accepted it."""
+SOURCE_PORT_METADATA = "raftmq-source-port"
+"""Initial metadata of an accepted stream: the port that the listener sees the connection come from. If the sender's
+socket has another port, a proxy stands between them. Older nodes do not send it."""
+KEEPALIVE_METADATA = "raftmq-keepalive"
+"""Sent with the request to ask for end-to-end keepalives, and with the response to agree. A keepalive is an empty
+message, and so is its acknowledgement. With an older node, which does neither, HTTP/2 pings are used."""
+
+HANDSHAKE_TIMEOUT_S = 1.5
+"""From the dial to the acceptance of the hello."""
+PROBE_TIMEOUT_S = 0.5
+BACKOFF_MIN_S = 0.1
+BACKOFF_MAX_S = 1.0
+
+_log = structlog.get_logger(__name__)
+
+
+def join_address(host: str, port: int) -> str:
+    """``host:port``, with brackets around an IPv6 address."""
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+@frozen
+class Route:
+    """A stream's two ends: who we are to whom, and where the other one listens."""
+
+    cluster_id: str
+    me: PeerInfo
+    node: NodeId
+    host: str
+    port: int
+    channel: Channel
+
+    @property
+    def address(self) -> str:
+        return join_address(self.host, self.port)
+
+    def hello(self) -> bytes:
+        """The first message of the stream."""
+        message = peer_pb2.Hello(
+            cluster_id=self.cluster_id,
+            boot_count=self.me.boot,
+            to_node=self.node,
+            channel=peer_pb2.Channel.ValueType(self.channel),
+            protocol_version=PROTOCOL_VERSION,
+        )
+        sender = getattr(message, "from")  # a keyword in Python
+        sender.node, sender.store = self.me.node, self.me.store
+        return peer_pb2.Frame(hello=message).SerializeToString()
+
+
+@dataclass(slots=True)
+class LinkStats:
+    """One stream's counters since the link was made. ``frames``: queued; ``messages``: sent, several frames in each."""
+
+    node: NodeId
+    channel: Channel
+    is_up: bool = False
+    frames: int = 0
+    messages: int = 0
+    bytes: int = 0
+    dropped_frames: int = 0
+    connects: int = 0
+    overflows: int = 0
+    queued_pieces: int = 0
+    """Wait to be sent now; a frame is a few of them."""
+    queued_bytes: int = 0
+
+
+class _Sending(Asking):
+    """The call that a stream is. `pump`: sends what there is."""
+
+    def __init__(self, connection: Dialled, pump: Callable[[], None]) -> None:
+        super().__init__(connection, SEND, headers.pack([(KEEPALIVE_METADATA, "1")]))
+        self._pump = pump
+        self._source_port = str(connection.source_port)
+
+    @property
+    def is_proxied(self) -> bool:
+        """A proxy terminates the TCP connection. NAT usually keeps the source port, and then does not count."""
+        return (self.headers or {}).get(SOURCE_PORT_METADATA, self._source_port) != self._source_port
+
+    def on_message(self, message: bytes) -> None:
+        self.connection.keepalive_acked()
+
+    def on_room(self) -> None:
+        self._pump()
+
+    async def accepted(self) -> BootCount | None:
+        """The boot count of the peer; None: it has refused, and the call is over."""
+        while self.status is None:
+            if (boot := (self.headers or {}).get(BOOT_METADATA, "")).isdecimal():
+                if KEEPALIVE_METADATA in (self.headers or {}):
+                    self.connection.use_keepalive(lambda: self.send(b""))
+                return BootCount(int(boot))
+            await self.news()
+        return None
+
+    async def ended(self) -> str:
+        """Why, in the words of the other node where it has any."""
+        while self.status is None:
+            await self.news()
+        return f"{self.status.code}: {self.status.message}"
+
+
+class PeerLink:
+    """Keeps one stream to one peer open and sends frames on it, until it is closed.
+
+    Frames are queued only while the stream is accepted: what waited for a peer that was away would be stale.
+    """
+
+    def __init__(
+        self,
+        route: Route,
+        events: GrpcTransport,
+        rng: random.Random,
+        limits: OutboxLimits,
+        security: Security = PLAIN_TEXT,
+    ) -> None:
+        self.route = route
+        self._security = security
+        self._events = events
+        self._rng = rng
+        self._outbox = SendQueue(limits)
+        self._redial = asyncio.Event()
+        self._call: _Sending | None = None
+        self._cut = ""  # why this side ended the stream that is up
+        self._last_refusal = ""
+        self._stats = LinkStats(route.node, route.channel)
+        self._task = asyncio.get_running_loop().create_task(
+            self._run(), name=f"link to node {route.node}, {route.channel.name}"
+        )
+        self._task.add_done_callback(_report_crash)
+
+    @property
+    def is_up(self) -> bool:
+        return self._call is not None
+
+    @property
+    def stats(self) -> LinkStats:
+        """As of now."""
+        outbox = self._outbox
+        return replace(self._stats, is_up=self.is_up, queued_pieces=outbox.pieces, queued_bytes=outbox.bytes)
+
+    def send(self, frame: Frame) -> None:
+        """Queue `frame`, or drop it where the stream is down, or full: then the stream starts over."""
+        if self._call is None or self._cut:
+            self._stats.dropped_frames += 1
+            return
+        pieces = encode_frame(frame)
+        if any(len(piece.data) > MAX_MESSAGE_BYTES for piece in pieces):
+            self._stats.dropped_frames += 1
+            _log.error("frame to a peer is too large", node=self.route.node, limit=MAX_MESSAGE_BYTES)
+        elif self._outbox.offer(pieces):
+            self._stats.frames += 1
+            self._pump()
+        else:
+            self._stats.dropped_frames += 1
+            self._stats.overflows += 1
+            self._cut_off("its queue is full")
+
+    def has_room(self, more: int) -> bool:
+        """See ``interfaces.Transport.has_room``."""
+        return self._call is None or self._outbox.has_room(self.route.channel, more)
+
+    def redial_now(self) -> None:
+        """The peer is known to be up: do not wait for the end of the back-off."""
+        self._redial.set()
+
+    async def close(self) -> None:
+        """End the stream. Nothing is called back afterwards. Idempotent."""
+        self._task.cancel()
+        await asyncio.wait((self._task,))
+
+    async def _run(self) -> None:
+        failures = 0
+        while True:
+            self._redial.clear()
+            self._cut = ""
+            try:
+                was_up = await self._dial()
+            except Exception as error:  # noqa: BLE001  a bug that costs a stream must not cost the peer, for good
+                _log.error("stream to a peer failed", **self._name, exc_info=error)
+                was_up = False
+            failures = 0 if was_up else failures + 1
+            await self._pause(failures)
+
+    async def _dial(self) -> bool:
+        """One stream, from the dial to the proof. Whether it was ever accepted."""
+        if (accepted := await self._stream()) is None:
+            return False
+        call, boot = accepted
+        route, connection = self.route, call.connection
+        if not self._cut and route.channel is Channel.RAFT:
+            if connection.has_timed_out and call.is_proxied:
+                self._events.on_peer_silent(route.node)
+            verdict = await probe(
+                route.host,
+                route.port,
+                PROBE_TIMEOUT_S,
+                is_proxied=call.is_proxied,
+                is_plain_text=connection.names is None,
+            )
+            if verdict is ProbeResult.GONE:
+                self._events.on_peer_lost(route.node, boot)
+        return True
+
+    async def _pause(self, failures: int) -> None:
+        ceiling = min(BACKOFF_MAX_S, BACKOFF_MIN_S * 2 ** min(failures, 16))
+        try:
+            async with asyncio.timeout(self._rng.uniform(ceiling / 2, ceiling)):
+                await self._redial.wait()
+        except TimeoutError:
+            return
+
+    async def _stream(self) -> tuple[_Sending, BootCount] | None:
+        """Dial, and wait until the stream ends. Return it with the peer's boot count, or None if it was refused."""
+        route, connection = self.route, None
+        pings = PINGS if route.channel is Channel.RAFT else BULK_PINGS
+        try:
+            async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
+                connection = await dial(route.address, route.node, self._security, pings)
+                call = _Sending(connection, self._pump)
+                call.send(route.hello())
+                boot = await call.accepted()
+        except OSError as error:
+            self._refused(f"UNAVAILABLE: {why_not(error, HANDSHAKE_TIMEOUT_S)}")
+            return None
+        else:
+            if boot is None:
+                self._refused(await call.ended())
+                return None
+            await self._live(call, boot)
+            return call, boot
+        finally:
+            if connection is not None:
+                await hang_up(connection)
+
+    def _refused(self, reason: str) -> None:
+        if reason != self._last_refusal:  # a peer that is down for an hour is one line, not thousands
+            self._last_refusal = reason
+            _log.warning("peer stream refused", **self._name, reason=reason)
+
+    async def _live(self, call: _Sending, boot: BootCount) -> None:
+        self._call = call
+        self._stats.connects += 1
+        self._last_refusal = ""
+        _log.info("stream to a peer is up", **self._name, boot=boot)
+        try:
+            self._events.on_peer_up(self.route.node, self.route.channel)
+            reason = await call.ended()
+        finally:
+            self._call = None
+            self._outbox.clear()
+        _log.info("stream to a peer is down", **self._name, reason=self._cut or reason)
+
+    def _pump(self) -> None:
+        """One message at a time: a heartbeat that comes meanwhile overtakes all that is still in the queue."""
+        call = self._call
+        try:
+            while call is not None and call.has_room and (message := self._outbox.take()) is not None:
+                call.send(message)
+                self._stats.messages += 1
+                self._stats.bytes += len(message)
+        except Exception as error:  # noqa: BLE001  a bug that costs a stream must not stop the node that sends
+            _log.error("stream to a peer failed", **self._name, exc_info=error)
+            self._cut_off("a bug")
+
+    def _cut_off(self, reason: str) -> None:
+        assert self._call is not None
+        self._cut = reason
+        self._call.connection.close(reason)
+
+    @property
+    def _name(self) -> dict[str, object]:
+        return {"node": self.route.node, "channel": self.route.channel.name, "address": self.route.address}
+
+
+def _report_crash(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and task.exception() is not None:
+        task.get_loop().call_exception_handler(
+            {"message": f"{task.get_name()} crashed", "exception": task.exception(), "task": task}
+        )

@@ -1,0 +1,311 @@
+"""The peer listener: streams of frames from other nodes, forwarded calls, and "who are you?".
+
+A stream begins with a hello. It is refused, once and for all, where it cannot be meant for this process: another
+cluster, another node, another protocol, or a boot of the sender that is over. Of two streams of one (node, channel)
+the newer one counts: frames that are still on their way in the older one are dropped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from dataclasses import dataclass
+
+import structlog
+
+from raftmq.common.grpc_status import WireStatus
+from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, ReplicaId, StoreId
+from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.core.metadata.nodes import was_removed
+from raftmq.errors import InvalidArgument, NotReady, PermissionDenied, PreconditionFailed, RaftmqError, Unimplemented
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.interfaces import Channel, Frame, PeerInfo, Receiver, SnapshotPart
+from raftmq.node.net.interceptor import NAME_SHOWN, UNKNOWN_METHOD, CallCounts
+from raftmq.node.transport.calls import FETCH_SNAPSHOT, FORWARD, IDENTIFY, SEND
+from raftmq.node.transport.codec import NUMBER_MAX, Decoded, MalformedFrame, decode_frame, node_id, parse_frame
+from raftmq.node.transport.peer_stream import BOOT_METADATA, KEEPALIVE_METADATA, PROTOCOL_VERSION, SOURCE_PORT_METADATA
+from raftmq.node.transport.snapshot_codec import encode_part, requested
+from raftmq.node.transport.wire import headers
+from raftmq.node.transport.wire.headers import Headers
+from raftmq.node.transport.wire.port import Port
+from raftmq.node.transport.wire.serving import ARRIVAL_S, Accepted, Answering, Method, Request
+
+PROGRESS_ACK_BYTES, PROGRESS_ACK_S = 4 * 1024, 0.5
+"""On a slow link a keepalive waits behind the data, so a stream also acknowledges data: once this many bytes have
+arrived and this much time has passed since its last acknowledgement. Heartbeats alone stay below the byte count."""
+_REASONS_LOGGED_MAX = 256
+_NOTHING = Frame()
+
+PLACE = " at its port for other nodes: clients take its `client_port`"
+
+ForwardHandler = Callable[[peer_pb2.ForwardRequest], Awaitable[peer_pb2.ForwardResponse]]
+"""Answers a forwarded call. Raises RaftmqError; anything else is a bug."""
+SnapshotHandler = Callable[[GroupId, LogIndex], AsyncGenerator[SnapshotPart, None]]
+"""Parts of a snapshot from an entry on. Raises RaftmqError."""
+IdentifyHandler = Callable[[peer_pb2.IdentifyRequest], Awaitable[peer_pb2.IdentifyResponse]]
+
+_log = structlog.get_logger(__name__)
+
+
+class HelloRefused(Exception):
+    """This stream will never do. The text goes to the peer's log."""
+
+
+@dataclass(slots=True)
+class InboundStats:
+    """What arrived, over all peers, since the start. ``faults``: parts of messages that were dropped as malformed."""
+
+    streams: int = 0
+    messages: int = 0
+    bytes: int = 0
+    faults: int = 0
+    stale_messages: int = 0
+    refused_streams: int = 0
+
+
+class _Stream(Answering):
+    """A call of ``Send``: a hello, then frames. On request, empty responses acknowledge the sender's keepalives."""
+
+    def __init__(self, server: PeerServer, connection: Accepted, number: int) -> None:
+        super().__init__(connection, number, SEND, server.counts)
+        self.peer: PeerInfo | None = None
+        """Once its hello is accepted."""
+        self.channel = Channel.RAFT
+        self.has_faulted = False
+        self.wants_acks = KEEPALIVE_METADATA in connection.request_headers
+        self._server = server
+        self._acked_bytes = 0
+        self._acked_at = 0.0
+
+    def receive(self, data: memoryview, size: int, *, is_last: bool) -> None:
+        super().receive(data, size, is_last=is_last)
+        has_progressed = self.received_bytes - self._acked_bytes >= PROGRESS_ACK_BYTES
+        if has_progressed and self.connection.loop.time() - self._acked_at >= PROGRESS_ACK_S:
+            self.acknowledge()
+
+    def acknowledge(self) -> None:
+        """Tell the sender that its data reaches this node. Acknowledgements do not pile up if it reads none."""
+        self._acked_bytes, self._acked_at = self.received_bytes, self.connection.loop.time()
+        if self.wants_acks and self.peer is not None and self.has_room:
+            self.answer(b"")
+
+    def on_message(self, message: bytes) -> None:
+        if self.peer is not None:
+            self._server.deliver(self, self.peer, message)
+        else:
+            self._server.greet(self, message)
+
+    def on_end(self, trailers: Headers) -> None:
+        if self.peer is None:
+            self._server.greet(self, b"")
+        else:
+            self.answer(peer_pb2.SendResponse().SerializeToString())
+            self.finish()
+
+    def on_silence(self) -> None:
+        self.finish(self._server.refusal(f"no hello within {ARRIVAL_S} s", self.connection))
+
+
+class PeerServer:
+    """Listens for the other nodes. Lives on one event loop; ``receiver`` is called on it and must not raise.
+
+    ``cluster_id`` is empty until the node has formed or joined a cluster: until then only Identify is answered.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        identity: PeerInfo,
+        cluster_id: str,
+        receiver: Receiver,
+        forward_handler: ForwardHandler,
+        identify_handler: IdentifyHandler,
+        snapshot_handler: SnapshotHandler,
+        counts: CallCounts | None = None,
+        max_connections: int = 1_024,
+        security: Security = PLAIN_TEXT,
+        has_removed: Callable[[NodeId], bool] = lambda _: False,
+    ) -> None:
+        """`has_removed`: whether a node belongs to the cluster no more."""
+        self._security = security
+        self._has_removed = has_removed
+        self.cluster_id = cluster_id
+        self.counts = CallCounts() if counts is None else counts
+        self._address = address
+        # Clients that were given the wrong port must not take the descriptors that storage needs.
+        self._port = Port(security, max_connections, self._begin)
+        self._methods = {
+            FORWARD: Method(FORWARD, peer_pb2.ForwardRequest, self._forward),
+            IDENTIFY: Method(IDENTIFY, peer_pb2.IdentifyRequest, self._identify),
+            FETCH_SNAPSHOT: Method(FETCH_SNAPSHOT, peer_pb2.FetchSnapshotRequest, self._send_snapshot),
+        }
+        self._identity = identity
+        self._me = ReplicaId(identity.node, identity.store)
+        self._receiver = receiver
+        self._forward_handler = forward_handler
+        self._identify_handler = identify_handler
+        self._snapshot_handler = snapshot_handler
+        self._streams: dict[tuple[NodeId, Channel], _Stream] = {}
+        self._boots: dict[ReplicaId, BootCount] = {}
+        self._reasons_logged: set[str] = set()
+        self.stats = InboundStats()
+
+    @property
+    def boots(self) -> dict[ReplicaId, BootCount]:
+        """The newest boot that each replica's host has said hello with."""
+        return dict(self._boots)
+
+    async def start(self) -> int:
+        """Listen; the port. Raises OSError where the address is taken or is no address of this machine."""
+        return await self._port.listen(self._address)
+
+    async def close(self) -> None:
+        """Stop listening and cut every stream and call. Idempotent."""
+        await self._port.close()
+
+    def _begin(self, connection: Accepted, number: int, method: str) -> None:
+        if method != SEND and method not in self._methods:
+            unknown = Unimplemented(f"this node has no method {method[:NAME_SHOWN]}{PLACE}")
+            Answering(connection, number, UNKNOWN_METHOD, self.counts).finish(unknown)
+        elif (refusal := self._admit(method, connection)) is not None:
+            Answering(connection, number, method, self.counts).finish(refusal)
+        elif method == SEND:
+            _Stream(self, connection, number)
+        else:
+            Request(connection, number, self._methods[method], self.counts, self._port.spawn)
+
+    def _admit(self, method: str, connection: Accepted) -> RaftmqError | None:
+        """Read nothing of those who are no nodes: requests and frames are as large as records may be. A node that was
+        removed may still ask who is there, as it does before it is added anew."""
+        if problem := self._security.caller_problem(connection.names):
+            return self.refusal(problem, connection) if method == SEND else PermissionDenied(problem)
+        nodes = [NodeId(node) for node in self._security.nodes_of(connection.names)]
+        if nodes and method != IDENTIFY and all(map(self._has_removed, nodes)):
+            removed = was_removed(min(nodes))
+            self.refusal(removed.message, connection)
+            return removed
+        return None
+
+    # -- streams ---------------------------------------------------------------------------------------------------
+
+    def greet(self, stream: _Stream, first: bytes) -> None:
+        """Accept `stream` as the newest of its (node, channel), or end it."""
+        try:
+            peer, channel = self._read_hello(first, stream.connection)
+        except (HelloRefused, MalformedFrame) as error:
+            stream.finish(self.refusal(str(error), stream.connection))
+            return
+        replica = ReplicaId(peer.node, peer.store)
+        if peer.boot > self._boots.get(replica, 0):
+            self._boots[replica] = peer.boot
+            for each in Channel:  # what the boot before this one sent is over, on all its streams
+                self._streams.pop((peer.node, each), None)
+        stream.peer, stream.channel = peer, channel
+        self._streams[peer.node, channel] = stream
+        self.stats.streams += 1
+        _log.info("stream from a peer accepted", node=peer.node, boot=peer.boot, channel=channel.name)
+        stream.arrived()
+        metadata = {
+            BOOT_METADATA: str(self._identity.boot),
+            SOURCE_PORT_METADATA: stream.connection.address.rpartition(":")[2],
+        }
+        if stream.wants_acks:
+            metadata[KEEPALIVE_METADATA] = "1"
+        stream.begin(headers.pack(metadata.items()))
+
+    def _read_hello(self, first: bytes, connection: Accepted) -> tuple[PeerInfo, Channel]:
+        message = parse_frame(first)
+        if not message.HasField("hello"):
+            raise HelloRefused("a stream begins with a hello")
+        hello = message.hello
+        sender = getattr(hello, "from")  # a keyword in Python
+        peer = PeerInfo(node_id(sender.node), StoreId(sender.store), BootCount(hello.boot_count))
+        if problem := self._security.caller_problem(connection.names, peer.node):
+            raise HelloRefused(problem)
+        self._check_hello(hello, peer)
+        return peer, Channel(hello.channel)
+
+    def _check_hello(self, hello: peer_pb2.Hello, peer: PeerInfo) -> None:
+        newest = self._boots.get(ReplicaId(peer.node, peer.store), 0)
+        if hello.protocol_version != PROTOCOL_VERSION:
+            raise HelloRefused(f"protocol {hello.protocol_version}, this node speaks {PROTOCOL_VERSION}")
+        if not self.cluster_id:
+            raise HelloRefused(f"node {self._me.node} is not in a cluster yet")
+        if hello.cluster_id != self.cluster_id:
+            raise HelloRefused(f"node {self._me.node} is in another cluster")
+        if hello.to_node != self._me.node:
+            raise HelloRefused(f"this is node {self._me.node}, not {hello.to_node}")
+        if peer.node == self._me.node:
+            raise HelloRefused(f"this is node {self._me.node} too")
+        if hello.channel not in [int(channel) for channel in Channel]:
+            raise HelloRefused(f"channel {hello.channel} is not known here")
+        if not (1 <= peer.store <= NUMBER_MAX and 1 <= peer.boot <= NUMBER_MAX):
+            raise HelloRefused("store and boot count of the sender are missing or too large")
+        if peer.boot < newest:
+            raise HelloRefused(f"boot {peer.boot} of node {peer.node} is over, it has said hello with {newest}")
+
+    def refusal(self, reason: str, connection: Accepted) -> RaftmqError:
+        """For a stream, counted and logged."""
+        self.stats.refused_streams += 1
+        if reason not in self._reasons_logged and len(self._reasons_logged) < _REASONS_LOGGED_MAX:
+            self._reasons_logged.add(reason)
+            _log.warning("peer stream refused", reason=reason, address=connection.address)
+        return PreconditionFailed(reason, field="hello")
+
+    def deliver(self, stream: _Stream, peer: PeerInfo, data: bytes) -> None:
+        if self._streams.get((peer.node, stream.channel)) is not stream:
+            self.stats.stale_messages += 1
+            self.counts.add(SEND, "ABORTED")
+            stream.end(headers.trailers(WireStatus("ABORTED", "a newer stream of this node has taken over", ())))
+            return
+        if not data and stream.wants_acks:
+            stream.acknowledge()
+            return
+        self.stats.messages += 1
+        self.stats.bytes += len(data)
+        try:
+            decoded = decode_frame(parse_frame(data), ReplicaId(peer.node, peer.store), self._me)
+        except MalformedFrame as error:
+            decoded = Decoded(Frame(), (str(error),))
+        if decoded.faults:
+            self.stats.faults += len(decoded.faults)
+            if not stream.has_faulted:
+                stream.has_faulted = True
+                _log.warning("message from a peer dropped", node=peer.node, boot=peer.boot, reason=decoded.faults[0])
+        if decoded.frame != _NOTHING:
+            self._receiver.on_frame(peer, decoded.frame)
+
+    # -- calls -----------------------------------------------------------------------------------------------------
+
+    def _check_caller(self, call: Answering, node: int, cluster_id: str | None = None) -> None:
+        """Whoever has a certificate of the cluster's authority may connect; only a node may call, as itself, and
+        (unless `cluster_id` is None) one of this cluster."""
+        if problem := self._security.caller_problem(call.connection.names, node):
+            raise PermissionDenied(problem)
+        if cluster_id is not None and (not self.cluster_id or cluster_id != self.cluster_id):
+            raise NotReady(f"node {self._me.node} is not in that cluster", field="cluster_id")
+
+    async def _forward(self, request: peer_pb2.ForwardRequest, call: Request) -> None:
+        self._check_caller(call, request.from_node, request.cluster_id)
+        call.answer((await self._forward_handler(request)).SerializeToString())
+
+    async def _send_snapshot(self, request: peer_pb2.FetchSnapshotRequest, call: Request) -> None:
+        async with aclosing(self._fetch_snapshot(request, call)) as parts:
+            async for part in parts:
+                await call.answer_in_turn(part.SerializeToString())
+
+    async def _fetch_snapshot(
+        self, request: peer_pb2.FetchSnapshotRequest, call: Answering
+    ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
+        self._check_caller(call, request.from_node, request.cluster_id)
+        try:
+            wanted = requested(request)
+        except MalformedFrame as error:
+            raise InvalidArgument(str(error), field="group" if request.group > NUMBER_MAX else "from_index") from None
+        async with aclosing(self._snapshot_handler(*wanted)) as parts:
+            async for part in parts:
+                yield encode_part(part)
+
+    async def _identify(self, request: peer_pb2.IdentifyRequest, call: Request) -> None:
+        self._check_caller(call, getattr(request, "from").node)
+        call.answer((await self._identify_handler(request)).SerializeToString())

@@ -1,0 +1,182 @@
+"""The side that dials: a connection to another node, and calls on it."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from aiohappyeyeballs import start_connection
+
+from raftmq.common import grpc_status
+from raftmq.common.grpc_status import WireStatus
+from raftmq.common.ids import NodeId
+from raftmq.common.tls.node import Security
+from raftmq.errors import RaftmqError
+from raftmq.node.transport.resolver import resolve
+from raftmq.node.transport.wire import headers
+from raftmq.node.transport.wire.call import Call
+from raftmq.node.transport.wire.connection import NUMBER_MAX, Connection, Pings
+from raftmq.node.transport.wire.headers import Headers, is_http_error
+
+HEAD_START_S = 0.25
+"""Of each address of a name, before the next one is tried beside it."""
+
+
+class CallRefused(ConnectionError):
+    """The other side has ended a call without processing it, so the call is safe to repeat."""
+
+
+class Dialled(Connection):
+    def __init__(self, address: str, pings: Pings) -> None:
+        super().__init__(pings, dials=True)
+        self.ready: asyncio.Future[None] = self.loop.create_future()
+        self.source_port = 0
+        """The local port of the socket."""
+        self._address = address
+        self._requests: dict[str, bytes] = {}
+
+    @property
+    def takes_calls(self) -> bool:
+        return not (self.reason or self.is_retired)
+
+    @property
+    def has_free_stream(self) -> bool:
+        """A call can begin now without exceeding the other side's limit of concurrent streams."""
+        return self.takes_calls and len(self.calls) < self.calls_max
+
+    def on_ready(self) -> None:
+        self.ready.set_result(None)
+
+    def request(self, method: str) -> bytes:
+        """The headers of a call."""
+        if method not in self._requests:
+            self._requests[method] = headers.request(method, self._address, is_secured=self.names is not None)
+        return self._requests[method]
+
+
+async def dial(address: str, node: NodeId | None, security: Security, pings: Pings) -> Dialled:
+    """A connection to ``host:port`` on which the other side has answered, and is `node` if it has a certificate; None:
+    any node of this cluster. Raises OSError. The caller bounds the time, and closes it."""
+    loop = asyncio.get_running_loop()
+    host, _, port = address.rpartition(":")
+    connected = await start_connection(await resolve(host.strip("[]"), int(port)), happy_eyeballs_delay=HEAD_START_S)
+    connection = Dialled(address, pings)
+    try:
+        connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        connection.source_port = connected.getsockname()[1]
+        security = await security.toward(f"[{connected.getpeername()[0]}]:{port}")  # By address: no second lookup.
+    except BaseException:
+        connected.close()
+        raise
+    try:
+        await loop.create_connection(lambda: connection, sock=connected, **security.dialling(node))
+        if problem := security.answerer_problem(connection.names, node):
+            raise ConnectionError(problem)
+        await asyncio.wait((connection.ready, connection.ended), return_when=asyncio.FIRST_COMPLETED)
+        if not connection.takes_calls:
+            raise ConnectionError(connection.reason)
+    except BaseException:
+        connection.close("it was given up")
+        raise
+    return connection
+
+
+@asynccontextmanager
+async def dialled(address: str, node: NodeId | None, security: Security, pings: Pings) -> AsyncIterator[Dialled]:
+    """As ``dial``, for the time of a block."""
+    connection = await dial(address, node, security, pings)
+    try:
+        yield connection
+    finally:
+        await hang_up(connection)
+
+
+async def hang_up(connection: Connection) -> None:
+    connection.close("this side has closed the connection")
+    await asyncio.wait((connection.ended,))
+
+
+class Asking(Call):
+    """A call that this side begins, with `metadata` as further packed headers. Raises ConnectionError, and has sent
+    nothing, if the connection takes none."""
+
+    def __init__(self, connection: Dialled, method: str, metadata: bytes = b"") -> None:
+        if not connection.has_free_stream:
+            raise ConnectionError(connection.reason or "the connection takes no more calls")
+        connection.newest_call += 2 if connection.newest_call else 1
+        super().__init__(connection, connection.newest_call)
+        if self.number == NUMBER_MAX:
+            connection.retire()
+        self.headers: Headers | None = None
+        """Those with which the answer began."""
+        self.status: WireStatus | None = None
+        """How it has ended."""
+        self._answers: deque[bytes] = deque()
+        self._news: asyncio.Future[None] | None = None
+        self.send_headers(connection.request(method) + metadata)
+
+    async def news(self) -> None:
+        """Wait until headers, a message or the end have come."""
+        self._news = self.connection.loop.create_future()
+        await self._news
+
+    async def answer(self) -> bytes | None:
+        """The next message; None after the last one. Raises the RaftmqError of another status than OK, whose outcome is
+        UNKNOWN unless the other node has told it, and CallRefused if the call was not processed."""
+        while not self._answers and self.status is None:
+            self.hold(is_held=False)
+            await self.news()
+        if self._answers:
+            return self._answers.popleft()
+        assert self.status is not None
+        if self.is_refused:
+            raise CallRefused(self.status.message)
+        if self.status.code != "OK":
+            raise grpc_status.decode(self.status.code, self.status.message, self.status.trailers)
+        return None
+
+    def on_headers(self, headers: Headers) -> None:
+        self.headers = headers
+        if is_http_error(headers):  # The body is an error page, not gRPC messages.
+            self.on_end(headers)
+        self._tell()
+
+    def on_message(self, message: bytes) -> None:
+        self._answers.append(message)
+        self.hold(is_held=True)
+        self._tell()
+
+    def on_end(self, trailers: Headers) -> None:
+        self.status = headers.status_in(trailers)
+        self.cancel()
+        self._tell()
+
+    def on_refusal(self, error: RaftmqError) -> None:
+        self.cancel()
+        self.status = WireStatus("INTERNAL", f"the answer cannot be read: {error}", ())
+        self._tell()
+
+    def on_failure(self, reason: str) -> None:
+        self.status = WireStatus("UNAVAILABLE", reason, ())
+        self._tell()
+
+    def _tell(self) -> None:
+        if self._news is not None and not self._news.done():
+            self._news.set_result(None)
+
+
+async def ask(connection: Dialled, method: str, request: bytes) -> bytes:
+    """The one answer to one request. Raises as ``Asking`` and its ``answer`` do."""
+    call = Asking(connection, method)
+    try:
+        call.send(request)
+        call.end()
+        first, second = await call.answer(), await call.answer()
+    finally:
+        call.cancel()
+    if first is None or second is not None:
+        raise grpc_status.decode("INTERNAL", "the call has not had one answer", ())
+    return first

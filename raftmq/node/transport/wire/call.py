@@ -1,0 +1,230 @@
+"""One call of gRPC, for either side: a stream of HTTP/2 whose data are messages, each after five bytes with its length.
+
+A call is *open* from its making until its connection forgets it. Subclasses are called back only while it is open, and
+once more, by ``on_failure``, if something else than they has ended it.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import deque
+
+from raftmq.config.models import MESSAGE_BYTES_MAX, MESSAGE_OVERHEAD_BYTES
+from raftmq.errors import InvalidArgument, MessageTooLarge, RaftmqError
+from raftmq.node.transport.wire.connection import (
+    CALL_WINDOW,
+    CANCEL,
+    DATA,
+    END_STREAM,
+    HEAD,
+    NO_ERROR,
+    Connection,
+    Unfinished,
+    Violation,
+    window_update,
+)
+from raftmq.node.transport.wire.headers import Headers
+
+MAX_MESSAGE_BYTES = MESSAGE_BYTES_MAX + MESSAGE_OVERHEAD_BYTES
+"""Largest message that a peer accepts, whatever its own limit for clients is: another node hands on whatever it took.
+Frames aim at 256 KiB; a single large batch may take more."""
+CREDIT_BYTES = 64 * 1024
+"""What has been read is given back to the window in such steps. They are small, as each tells the sender that the link
+lives, where it is slow and a ping waits behind the data."""
+
+_PREFIX = struct.Struct(">BI")
+"""Of a message: whether it is compressed, and its length."""
+_LONE_MESSAGE = struct.Struct(">IBIBI")
+"""The head of a frame and the prefix of the one message in it."""
+
+
+class Call:
+    def __init__(self, connection: Connection, number: int) -> None:
+        self.connection = connection
+        self.number = number
+        self.window = connection.call_window
+        """Bytes that may be sent."""
+        self.is_open = True
+        self.is_refused = False
+        """A GOAWAY has guaranteed that the other side did not process the call (RFC 9113, 8.7)."""
+        self.received_bytes = 0
+        """All data that has arrived, including that of an incomplete message."""
+        self._unsent: deque[memoryview] = deque()
+        self._last: bytes | None = None
+        """The trailers that end this side, or empty to end it without any. They leave after all that is unsent."""
+        self._has_sent_all = False
+        self._has_read_all = False
+        self._unfinished = Unfinished()
+        self._owed = 0
+        self._is_held = False
+        connection.calls[number] = self
+
+    # -- for subclasses ------------------------------------------------------------------------------------------------
+
+    def on_headers(self, headers: Headers) -> None:
+        """Of the other side; more is to come."""
+
+    def on_message(self, message: bytes) -> None: ...
+
+    def on_end(self, trailers: Headers) -> None:
+        """The other side has said all."""
+
+    def on_refusal(self, error: RaftmqError) -> None:
+        """What the other side sends cannot be read on. The call has to be ended."""
+        raise NotImplementedError
+
+    def on_failure(self, reason: str) -> None:
+        """It is over, without a status."""
+
+    def on_room(self) -> None:
+        """What had to wait has left."""
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_room(self) -> bool:
+        """Nothing waits. Whoever sends only then holds no more than one message here."""
+        return self.is_open and not self._unsent
+
+    def send_headers(self, block: bytes) -> None:
+        self.connection.write_headers(self.number, block)
+
+    def send(self, message: bytes) -> None:
+        """Never waits, and calls nobody back."""
+        connection, size = self.connection, len(message) + _PREFIX.size
+        if not self.is_open:
+            return
+        if self._unsent or size > self._room():
+            self._unsent.append(memoryview(_PREFIX.pack(0, len(message)) + message))
+            while self._unsent and self._send_frame():
+                pass
+            if self._unsent:
+                connection.waiting[self.number] = self
+            return
+        self.window -= size
+        connection.window -= size
+        connection.write(_LONE_MESSAGE.pack(size << 8 | DATA, 0, self.number, 0, len(message)) + message)
+
+    def end(self, trailers: bytes = b"") -> None:
+        """Send nothing after what has been given. With `trailers`, as the side that answers has, the call is over."""
+        if not self.is_open or self._last is not None:
+            return
+        self._last = trailers
+        if not self._unsent:
+            self._send_last(self._last)
+
+    def send_more(self) -> bool:
+        """Its turn: a frame of what waits. Whether there was room."""
+        if not self.is_open or not self._unsent or not self._send_frame():
+            return False
+        del self.connection.waiting[self.number]
+        if self._unsent:
+            self.connection.waiting[self.number] = self
+        elif self._last is not None:
+            self._send_last(self._last)
+        else:
+            self.on_room()
+        return True
+
+    def _room(self) -> int:
+        connection = self.connection
+        return 0 if connection.is_paused else min(self.window, connection.window, connection.frame_bytes)
+
+    def _send_frame(self) -> bool:
+        if (room := self._room()) <= 0:
+            return False
+        first = self._unsent.popleft()
+        if len(first) > room:
+            self._unsent.appendleft(first[room:])
+            first = first[:room]
+        self.window -= len(first)
+        self.connection.window -= len(first)
+        self.connection.write(HEAD.pack(len(first) << 8 | DATA, 0, self.number) + first)
+        return True
+
+    def _send_last(self, trailers: bytes) -> None:
+        self._has_sent_all = True
+        if trailers:
+            self.connection.write_headers(self.number, trailers, END_STREAM)
+            self.cancel(NO_ERROR)
+        else:
+            self.connection.write(HEAD.pack(DATA, END_STREAM, self.number))
+
+    # -- reading -------------------------------------------------------------------------------------------------------
+
+    def hold(self, *, is_held: bool) -> None:
+        """While it is held, no more comes than the window has room for."""
+        self._is_held = is_held
+        self._give_credit()
+
+    def receive_headers(self, headers: Headers, *, is_last: bool) -> None:
+        if self._has_read_all:
+            raise Violation("headers after the end of a call")
+        if is_last:
+            self._has_read_all = True
+            self.on_end(headers)
+        else:
+            self.on_headers(headers)
+
+    def receive(self, data: memoryview, size: int, *, is_last: bool) -> None:
+        """Take the `data` of a frame, or of a part of one. `size` includes the padding."""
+        self.received_bytes += size
+        self._owed += size
+        if self._has_read_all or self._owed > CALL_WINDOW:
+            raise Violation("data after the end of a call, or beyond its window")
+        if not self._unfinished.held:
+            self._read(data)
+        elif (whole := self._unfinished.add(data)) is not None:
+            self._read(memoryview(whole))
+        if is_last and self.is_open:
+            self.receive_headers({}, is_last=True)
+        elif self._owed >= CREDIT_BYTES:
+            self._give_credit()
+
+    def _read(self, data: memoryview) -> None:
+        at, end = 0, len(data)
+        while at < end and self.is_open:
+            if end - at < _PREFIX.size:
+                self._unfinished.keep(data[at:], _PREFIX.size)
+                return
+            is_compressed, size = _PREFIX.unpack_from(data, at)
+            if is_compressed or size > MAX_MESSAGE_BYTES:
+                too_large = MessageTooLarge(f"a message has {size} bytes, at most {MAX_MESSAGE_BYTES}")
+                self.on_refusal(InvalidArgument("nodes do not compress messages") if is_compressed else too_large)
+                return
+            body, after = at + _PREFIX.size, at + _PREFIX.size + size
+            if after > end:
+                self._unfinished.keep(data[at:], after - at)
+                return
+            self.on_message(bytes(data[body:after]))
+            at = after
+
+    def _give_credit(self) -> None:
+        if self._owed >= CREDIT_BYTES and self.is_open and not self._is_held:
+            self.connection.write(window_update(self.number, self._owed))
+            self._owed = 0
+
+    # -- the end -------------------------------------------------------------------------------------------------------
+
+    def cancel(self, code: int = CANCEL) -> None:
+        """Be done with it, and tell the other side unless both have said all. Idempotent."""
+        if self.is_open:
+            if not (self._has_sent_all and self._has_read_all):
+                self.connection.reset(self.number, code)
+            self._forget()
+
+    def fail(self, reason: str, *, is_refused: bool = False) -> None:
+        if self.is_open:
+            self.is_refused = is_refused
+            self._forget()
+            self.on_failure(reason)
+
+    def _forget(self) -> None:
+        connection = self.connection
+        self.is_open = False
+        self._unsent.clear()
+        self._unfinished = Unfinished()
+        del connection.calls[self.number]
+        connection.waiting.pop(self.number, None)
+        if connection.is_retired:
+            connection.retire()

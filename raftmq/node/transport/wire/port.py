@@ -1,0 +1,128 @@
+"""The port at which a node listens for the others.
+
+The port speaks TLS, plain text, or both while a cluster moves from one to the other. A connection shows by its first
+byte which it wants. Probes (``node/transport/probe.py``, ``tls/diagnosis.py``) lean on what gRPC's own servers do, and
+so it is done here: the beginning of a TLS handshake always gets an answer, and plain text gets none where it is not
+accepted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import socket
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+from hyperframe.frame import GoAwayFrame
+
+from raftmq.common.tls.node import Security
+from raftmq.node.net.tcp import listening_sockets, readable
+from raftmq.node.transport.wire import serving
+from raftmq.node.transport.wire.serving import Accepted
+
+ACCEPT_PAUSE_S = 0.1
+"""After the system had nothing left for a connection."""
+_TLS_HANDSHAKE = b"\x16"
+_TLS_ALERT = b"\x15\x03\x03\x00\x02\x02\x50"
+"""A record with the fatal alert "internal error"."""
+
+
+class Port:
+    """Accepts at most `connections_max` connections at a time. `begin`: see `Accepted`."""
+
+    def __init__(self, security: Security, connections_max: int, begin: Callable[[Accepted, int, str], None]) -> None:
+        self._security = security
+        self._connections_max = connections_max
+        self._begin = begin
+        self._listeners: list[socket.socket] = []
+        self._accepting: list[asyncio.Task[None]] = []
+        self._sockets = 0
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def listen(self, address: str) -> int:
+        """At ``host:port``, and return the port. Raises OSError, whose ``errno`` says why not."""
+        host, _, port = address.rpartition(":")
+        try:
+            self._listeners = await listening_sockets(host.strip("[]"), int(port))
+        except OSError as error:  # a name that is not known yet is an address that is not there yet
+            number = errno.EADDRNOTAVAIL if isinstance(error, socket.gaierror) else error.errno or errno.EADDRINUSE
+            raise OSError(number, f"cannot listen on {address}: {os.strerror(number)}") from None
+        self._accepting = [asyncio.create_task(self._accept(each), name="peer port") for each in self._listeners]
+        return int(self._listeners[0].getsockname()[1])
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """`work` ends with the port at the latest."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def close(self) -> None:
+        """Stop listening, and only then cut the connections: whoever asks next why, is refused. Idempotent."""
+        await _cancel(self._accepting)
+        for listener in self._listeners:
+            listener.close()
+        await _cancel(list(self._tasks))
+
+    async def _accept(self, listener: socket.socket) -> None:
+        while True:
+            await readable(listener)
+            try:
+                arrival, (host, port, *_) = listener.accept()
+            except (BlockingIOError, ConnectionError):
+                continue
+            except OSError:
+                await asyncio.sleep(ACCEPT_PAUSE_S)
+                continue
+            arrival.setblocking(False)
+            if self._sockets >= self._connections_max:
+                # Not without a word: a connection that ends so is taken as the proof that this process is gone.
+                _turn_away(arrival, GoAwayFrame(0).serialize() if self._security.answering() is None else _TLS_ALERT)
+                continue
+            self._sockets += 1
+            self.spawn(self._serve(arrival, f"{host.removeprefix('::ffff:')}:{port}"))
+
+    async def _serve(self, arrival: socket.socket, address: str) -> None:
+        connection = Accepted(address, self._begin)
+        try:
+            with suppress(OSError):  # TimeoutError and what TLS raises, too
+                async with asyncio.timeout(serving.ARRIVAL_S):
+                    await self._hand_over(arrival, connection)
+                await asyncio.wait((connection.ended,), timeout=serving.ARRIVAL_S)
+                if connection.is_ready:
+                    await asyncio.wait((connection.ended,))
+        finally:
+            self._sockets -= 1
+            connection.close("this side has closed the connection")
+
+    async def _hand_over(self, arrival: socket.socket, connection: Accepted) -> None:
+        """Give `arrival` to the event loop, or close it and raise OSError."""
+        try:
+            arrival.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if (context := self._security.answering()) is not None:
+                await readable(arrival)
+                if arrival.recv(1, socket.MSG_PEEK) != _TLS_HANDSHAKE:
+                    if not self._security.accepts_both:
+                        raise ConnectionError("plain text is not accepted")
+                    context = None
+        except BaseException:
+            _turn_away(arrival, b"")
+            raise
+        await connection.loop.connect_accepted_socket(lambda: connection, arrival, ssl=context)
+
+
+def _turn_away(arrival: socket.socket, last_words: bytes) -> None:
+    with arrival, suppress(OSError):
+        arrival.send(last_words)
+        arrival.recv(65_536)  # what is left unread turns the end of a connection into a reset
+
+
+async def _cancel(tasks: list[asyncio.Task[None]]) -> None:
+    for task in tasks:
+        task.cancel()
+    if tasks:
+        await asyncio.wait(tasks)
+        await asyncio.sleep(0)  # connections that they have closed are aborted in the next pass

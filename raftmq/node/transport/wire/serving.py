@@ -1,0 +1,173 @@
+"""The side that listens: connections that were accepted, and the calls on them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+from google.protobuf.message import DecodeError, Message
+
+from raftmq.common.frozen import frozen
+from raftmq.errors import DeadlineExceeded, InvalidArgument, Outcome, RaftmqError
+from raftmq.node.net.interceptor import CallCounts, status_of
+from raftmq.node.transport.wire import headers
+from raftmq.node.transport.wire.call import CREDIT_BYTES, Call
+from raftmq.node.transport.wire.connection import CALLS_MAX, REFUSED_STREAM, Connection, Pings, Violation
+from raftmq.node.transport.wire.headers import Headers
+
+ARRIVAL_S = 10.0
+"""For a connection to show what it speaks, and for the first message of a call to come. A large message gets this
+time again for as long as ``CREDIT_BYTES`` of it arrive in each such period."""
+PINGS = Pings(every_s=10.0, misses=2)
+"""They only free the connections of peers that have vanished."""
+
+Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
+
+
+class Accepted(Connection):
+    """`begin`: makes the `Answering` for the number and the method of a new call."""
+
+    def __init__(self, address: str, begin: Callable[[Accepted, int, str], None]) -> None:
+        super().__init__(PINGS, dials=False)
+        self.address = address
+        """Of the other side."""
+        self.is_ready = False
+        self.request_headers: Headers = {}
+        """The headers of the newest call, for `begin` to read."""
+        self._begin = begin
+
+    def on_ready(self) -> None:
+        self.is_ready = True
+
+    def on_call(self, number: int, headers: Headers) -> None:
+        if number % 2 == 0:
+            raise Violation("a call with an even number")
+        self.newest_call, self.request_headers = number, headers
+        if len(self.calls) >= CALLS_MAX:
+            self.reset(number, REFUSED_STREAM)
+        else:
+            self._begin(self, number, headers.get(":path", ""))
+
+
+class Answering(Call):
+    """A call that the other side has begun. It is counted under `method` when it gets its status."""
+
+    connection: Accepted
+
+    def __init__(self, connection: Accepted, number: int, method: str, counts: CallCounts) -> None:
+        super().__init__(connection, number)
+        self._method = method
+        self._counts = counts
+        self._has_begun = False
+        self._arrival = connection.loop.call_later(ARRIVAL_S, self._check_arrival, 0)
+
+    def arrived(self) -> None:
+        """Its first message is there, or will not be needed."""
+        self._arrival.cancel()
+
+    def _check_arrival(self, received_before: int) -> None:
+        if self.received_bytes - received_before >= CREDIT_BYTES:
+            self._arrival = self.connection.loop.call_later(ARRIVAL_S, self._check_arrival, self.received_bytes)
+        else:
+            self.on_silence()
+
+    def on_silence(self) -> None:
+        self.finish(
+            DeadlineExceeded(f"the request has not arrived within {ARRIVAL_S:g} s", outcome=Outcome.NOT_APPLIED)
+        )
+
+    def on_refusal(self, error: RaftmqError) -> None:
+        self.finish(error)
+
+    def on_failure(self, reason: str) -> None:
+        self.arrived()
+
+    def begin(self, metadata: bytes = b"") -> None:
+        """Send the headers of the answer, unless they have been."""
+        if not self._has_begun and self.is_open:
+            self._has_begun = True
+            self.send_headers(headers.RESPONSE + metadata)
+
+    def answer(self, message: bytes) -> None:
+        self.begin()
+        self.send(message)
+
+    def finish(self, error: Exception | None = None) -> None:
+        """End it with a status. Of a bug the other side is told an id, which stands in the log."""
+        self.arrived()
+        if not self.is_open:
+            return
+        if error is None:
+            self._counts.add(self._method, "OK")
+            trailers = headers.OK
+        else:
+            trailers = headers.trailers(status_of(self._method, error, self._counts))
+        self.end(trailers if self._has_begun else headers.RESPONSE + trailers)
+
+
+@frozen
+class Method:
+    name: str
+    request: type[Message]
+    serve: Callable[[Any, Request], Awaitable[None]]
+    """Gives the answers to a request. What it raises becomes the status."""
+
+
+class Request(Answering):
+    """A call with one request. The task that answers it is cancelled when the caller gives up."""
+
+    def __init__(self, connection: Accepted, number: int, method: Method, counts: CallCounts, spawn: Spawn) -> None:
+        super().__init__(connection, number, method.name, counts)
+        self._spawn = spawn
+        self._served = method
+        self._task: asyncio.Task[None] | None = None
+        self._has_left: asyncio.Event | None = None
+
+    def on_message(self, message: bytes) -> None:
+        if self._task is None:
+            self.arrived()
+            self._task = self._spawn(self._serve(message))
+
+    def on_end(self, trailers: Headers) -> None:
+        if self._task is None:
+            self.finish(InvalidArgument("the call ended without a request"))
+
+    def on_refusal(self, error: RaftmqError) -> None:
+        if self._task is None:
+            self.finish(error)
+        else:  # its first request may have had effects: no status must say otherwise
+            self.cancel()
+            self._task.cancel()
+
+    def on_failure(self, reason: str) -> None:
+        self.arrived()
+        if self._task is not None:
+            self._task.cancel()
+
+    def on_room(self) -> None:
+        if self._has_left is not None:
+            self._has_left.set()
+
+    async def answer_in_turn(self, message: bytes) -> None:
+        """Return when it has left."""
+        self.answer(message)
+        if not self.has_room:
+            self._has_left = asyncio.Event()
+            await self._has_left.wait()
+
+    async def _serve(self, message: bytes) -> None:
+        try:
+            try:
+                request = self._served.request.FromString(message)
+            except DecodeError:
+                raise InvalidArgument("the request cannot be parsed") from None
+            del message
+            await self._served.serve(request, self)
+        except asyncio.CancelledError:
+            self.cancel()
+            raise
+        except Exception as error:  # noqa: BLE001  the edge of the process
+            self.finish(error)
+        else:
+            self.finish()

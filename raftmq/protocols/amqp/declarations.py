@@ -1,0 +1,283 @@
+"""What programs declare: names, flags and ``x-`` arguments, and what they are in raftmq's terms. Pure.
+
+A declaration is kept as JSON with what it has made (`amqp_settings` of a topic, the label of an exchange), so that the
+next one can be compared with it. What was made by other means has none, and counts as durable, without arguments.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, field
+from functools import lru_cache
+from typing import Any
+
+from raftmq.common.auth.rules import is_own
+from raftmq.common.frozen import frozen
+from raftmq.core.metadata.exchanges import Binding, BindingHeader, ExchangeKind, ExchangeRecord
+from raftmq.core.records.batch import PRIORITY_MAX
+from raftmq.protocols.amqp import fields
+from raftmq.protocols.amqp.envelopes import TTL_MS_MAX
+from raftmq.protocols.amqp.errors import Code, Refusal, precondition_failed, thing
+from raftmq.protocols.amqp.fields import Table
+from raftmq.settings import QueueSettings
+
+GROUP = "amqp"
+"""The queue group by which a topic is a queue."""
+LEASE_MS = 10_000
+"""After so long, others get the messages that a node had given to its consumers when it died."""
+MESSAGE_BYTES_MAX = 8 * 1024 * 1024
+"""Of a queue that lasts: the most that a topic takes."""
+AT_ONCE_MS = 1_000
+"""What a time to live of 0 means in a queue that lasts and has a consumer: the message has to reach the disks first."""
+DEFAULT_EXCHANGE = "amq.default"
+"""The exchange without a name, where one is needed: in settings and rules."""
+BUILT_IN = {
+    "amq.direct": "direct", "amq.fanout": "fanout", "amq.topic": "topic", "amq.headers": "headers",
+    "amq.match": "headers",
+}  # fmt: skip
+DELAYED = "x-delayed-message"
+_KINDS = {kind.name.lower(): kind for kind in ExchangeKind}
+_NAME_MAX = 249
+_DEPTH_MAX = 2**62
+_FOREIGN = re.compile(r"[^a-zA-Z0-9._-]|^\.(?=\.?$)")
+
+
+@lru_cache(4_096)
+def own_name(name: str) -> str:
+    """The name of the topic or exchange that stands for one of AMQP's, which may have any characters: ``w1@host`` is
+    ``w1_x40_host``. Names that raftmq takes stay as they are, so both spellings mean the same."""
+    own = _FOREIGN.sub(lambda found: f"_x{ord(found[0]):x}_", name)
+    if is_own(own):
+        own = f"_x5f_{own[1:]}"
+    if len(own) <= _NAME_MAX:
+        return own
+    return f"{own[: _NAME_MAX - 33]}-{hashlib.sha256(name.encode()).hexdigest()[:32]}"
+
+
+@frozen
+class Declared:
+    """A queue, or an exchange of a `type`."""
+
+    name: str
+    durable: bool = True
+    exclusive: bool = False
+    auto_delete: bool = False
+    internal: bool = False
+    type: str = ""
+    arguments: Mapping[str, Any] = field(default_factory=dict)
+    """Those that mean something."""
+
+    @property
+    def lasts(self) -> bool:
+        """Whether a queue is a topic. Durable alone does not tell: Celery makes a durable queue that deletes itself for
+        each process that calls a task."""
+        return self.durable and not self.exclusive and not self.auto_delete
+
+    @property
+    def label(self) -> str:
+        return json.dumps({name: value for name, value in asdict(self).items() if value or name == "durable"})
+
+    @property
+    def kind(self) -> ExchangeKind:
+        return _KINDS[self.arguments["x-delayed-type"] if self.type == DELAYED else self.type]
+
+    def priority(self, asked: int) -> int:
+        """That of the record, for a message that asks for one. More levels than records have are spread evenly, but
+        for 0, which stays below all others."""
+        most: int = self.arguments.get("x-max-priority", 0)
+        return min(asked, most) if most <= PRIORITY_MAX else -(-min(asked, most) * PRIORITY_MAX // most)
+
+
+@lru_cache(4_096)
+def from_label(label: str) -> Declared | None:
+    """None: there is none, or somebody has written something else there."""
+    try:
+        declared = Declared(**json.loads(label))
+        rules = _OF_EXCHANGES if declared.type else _OF_QUEUES
+        is_sound = isinstance(declared.name, str) and all(rules[name](one) for name, one in declared.arguments.items())
+        is_sound = is_sound and (not declared.type or declared.kind in ExchangeKind)
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+        return None
+    return declared if is_sound else None
+
+
+def exchange_of(record: ExchangeRecord) -> Declared:
+    return from_label(record.label) or Declared(record.name, type=record.kind.name.lower())
+
+
+# -- arguments ---------------------------------------------------------------------------------------------------------
+
+Rule = Callable[[Any], bool]
+
+
+def _number(low: int, high: int = 2**63 - 1) -> Rule:
+    return lambda value: isinstance(value, int) and not isinstance(value, bool) and low <= value <= high
+
+
+def _one_of(*choices: str) -> Rule:
+    return lambda value: isinstance(value, str) and value in choices
+
+
+def _is_name(value: Any) -> bool:
+    return isinstance(value, str) and len(value.encode()) <= fields.SHORT_BYTES_MAX
+
+
+def _is_flag(value: Any) -> bool:
+    return isinstance(value, bool)
+
+
+_OF_QUEUES: Mapping[str, Rule] = {
+    "x-queue-type": _one_of("classic", "quorum"),
+    "x-message-ttl": _number(0, TTL_MS_MAX),
+    "x-expires": _number(1, TTL_MS_MAX),
+    "x-max-length": _number(0),
+    "x-max-length-bytes": _number(0),
+    "x-overflow": _one_of("drop-head", "reject-publish"),
+    "x-max-priority": _number(0, 255),
+    "x-delivery-limit": _number(-1, 9_999),
+    "x-single-active-consumer": _is_flag,
+    "x-dead-letter-exchange": _is_name,
+    "x-dead-letter-routing-key": _is_name,
+}
+_OF_EXCHANGES: Mapping[str, Rule] = {"alternate-exchange": _is_name, "x-delayed-type": _one_of(*_KINDS)}
+_OF_CONSUMERS: Mapping[str, Rule] = {"x-priority": _number(-(2**63))}
+WITHOUT_EFFECT = frozenset({
+    "x-queue-mode", "x-queue-version", "x-queue-master-locator", "x-queue-leader-locator", "x-ha-policy",
+    "x-quorum-initial-group-size", "x-quorum-target-group-size", "x-max-in-memory-length", "x-max-in-memory-bytes",
+    "x-dead-letter-strategy", "x-cancel-on-ha-failover",
+})  # fmt: skip
+"""About where and how RabbitMQ keeps a queue: no program can tell whether they were followed."""
+
+
+def _checked(arguments: Table, rules: Mapping[str, Rule], of: str) -> Table:
+    for name, value in arguments.items():
+        if name in rules and not rules[name](value):
+            raise precondition_failed(f"invalid arg '{name}' for {of}: {value!r} is not supported")
+        if name.startswith("x-") and name not in rules and name not in WITHOUT_EFFECT:
+            raise precondition_failed(f"invalid arg '{name}' for {of}: raftmq does not support it")
+    return {name: value for name, value in sorted(arguments.items()) if name in rules}
+
+
+def declared_queue(name: str, durable: bool, exclusive: bool, auto_delete: bool, arguments: Table) -> Declared:
+    """Raises Refusal."""
+    queue = thing("queue", name)
+    given = _checked(arguments, _OF_QUEUES, queue)
+    declared = Declared(name, durable, exclusive, auto_delete, arguments=given)
+    if "x-dead-letter-routing-key" in given and "x-dead-letter-exchange" not in given:
+        raise precondition_failed(f"invalid arg 'x-dead-letter-routing-key' for {queue}: there is no exchange for it")
+    if given.get("x-queue-type") == "quorum" and not declared.lasts:
+        raise precondition_failed(f"invalid property for {queue}: a quorum queue is durable, and lasts")
+    for limit in ("x-max-length", "x-max-length-bytes"):
+        if declared.lasts and given.get(limit) == 0:
+            raise precondition_failed(f"invalid arg '{limit}' for {queue}: a queue that lasts holds at least 1")
+    return declared
+
+
+def declared_exchange(
+    name: str, kind: str, durable: bool, auto_delete: bool, internal: bool, arguments: Table
+) -> Declared:
+    """Raises Refusal."""
+    if kind not in _KINDS and kind != DELAYED:
+        raise precondition_failed(f"unknown exchange type '{kind}'")
+    if name.startswith("__"):
+        raise Refusal(Code.ACCESS_REFUSED, f"exchange name '{name}' contains reserved prefix '__'")
+    given = _checked(arguments, _OF_EXCHANGES, thing("exchange", name))
+    if kind == DELAYED and "x-delayed-type" not in given:
+        raise precondition_failed(f"invalid arg 'x-delayed-type' for {thing('exchange', name)}: it is required")
+    return Declared(name, durable, False, auto_delete, internal, kind, given)
+
+
+def consumer_priority(arguments: Table, queue: str) -> int:
+    """Raises Refusal."""
+    given = _checked(arguments, _OF_CONSUMERS, f"a consumer of {thing('queue', queue)}")
+    return int(given.get("x-priority", 0))
+
+
+def expect_same(present: Declared, wanted: Declared) -> None:
+    """Raises Refusal where a declaration contradicts what there is. The type of a queue is not compared: it makes no
+    difference here, and programs that disagree about it may share a queue."""
+    flags = ["type", "durable", "auto_delete", "internal"]
+    if wanted.exclusive:
+        flags.remove("durable")  # it ends with its connection anyway
+    pairs = [(name, getattr(wanted, name), getattr(present, name)) for name in flags]
+    names = sorted({*wanted.arguments, *present.arguments} - {"x-queue-type"})
+    pairs += [(name, wanted.arguments.get(name), present.arguments.get(name)) for name in names]
+    for name, new, old in pairs:
+        if new != old:
+            of = thing("exchange" if wanted.type else "queue", wanted.name)
+            raise precondition_failed(
+                f"inequivalent arg '{name}' for {of}: received {_shown(new)} but current is {_shown(old)}"
+            )
+
+
+def _shown(value: Any) -> str:
+    return "none" if value is None else f"'{str(value).lower() if isinstance(value, bool) else value}'"
+
+
+def group_settings(declared: Declared) -> QueueSettings:
+    """Those by which the queue group of a topic behaves as the queue that was declared."""
+    given = declared.arguments
+    exchange, ttl_ms = given.get("x-dead-letter-exchange"), given.get("x-message-ttl")
+    fate: Any = "drop" if exchange is None else "park"
+    is_limited = "x-max-length" in given or "x-max-length-bytes" in given
+    return QueueSettings(
+        lease_ms=LEASE_MS,
+        attempts_max=0,
+        expiry_is_failure=False,
+        retention="delete_on_ack",
+        at_end=fate,
+        at_expiry=fate,
+        at_overflow=fate,
+        message_ttl_ms=0 if ttl_ms is None else ttl_ms or AT_ONCE_MS,
+        deliveries_max=given.get("x-delivery-limit", -1) + 1,
+        max_depth_records=min(given.get("x-max-length", 0), _DEPTH_MAX),
+        max_depth_bytes=min(given.get("x-max-length-bytes", 0), _DEPTH_MAX),
+        overflow="drop_oldest" if is_limited and given.get("x-overflow") != "reject-publish" else "reject",
+        depth_counts_leased=False,
+        single_active_worker=given.get("x-single-active-consumer", False),
+        dead_letter_exchange="" if exchange is None else own_name(exchange or DEFAULT_EXCHANGE),
+        dead_letter_routing_key=given.get("x-dead-letter-routing-key", ""),
+        dead_letter_remove=exchange is not None,
+    )
+
+
+# -- bindings ----------------------------------------------------------------------------------------------------------
+
+
+def binding_of(kind: ExchangeKind, key: str, arguments: Table, *, topic: str = "", exchange: str = "") -> Binding:
+    """What an exchange of this kind does not look at stands in the label: two bindings that differ in it are two, and
+    one stays when the other is removed. Raises Refusal."""
+    label: Table = {}
+    headers: tuple[BindingHeader, ...] = ()
+    match = "all"
+    if kind is ExchangeKind.HEADERS:
+        match = arguments.get("x-match", "all")
+        if match not in ("all", "any", "all-with-x", "any-with-x"):
+            raise precondition_failed(f"invalid arg 'x-match': {match!r} is none of all, any, all-with-x, any-with-x")
+        names = [name for name in arguments if not name.startswith("x-match" if "-" in match else "x-")]
+        headers = tuple(sorted(BindingHeader(printable(name), comparable(arguments[name])) for name in names))
+        if not headers and match.startswith("any"):
+            headers = (BindingHeader("x-match", b"\0\0"),)  # fits nothing, as any of no headers does
+        arguments = {name: value for name, value in arguments.items() if name not in (*names, "x-match")}
+    if kind in (ExchangeKind.FANOUT, ExchangeKind.HEADERS) and key:
+        label["key"], key = key, ""
+    if arguments:
+        label["arguments"] = arguments
+    text = json.dumps(label, sort_keys=True, default=repr) if label else ""
+    return Binding(topic, exchange, key, headers, match.startswith("any"), text)
+
+
+def printable(name: str) -> str:
+    """The name of a header, which need not be UTF-8, as a text."""
+    return name.encode(errors="surrogateescape").decode(errors="replace")
+
+
+def comparable(value: Any) -> bytes:
+    """A header as exchanges compare it: texts as raftmq's other clients write them, and other values so that they
+    equal no text. Empty for no value, which in a binding stands for any."""
+    if isinstance(value, str):
+        return value.encode() or b"\0"
+    return b"" if value is None else b"\0" + fields.write(value)

@@ -1,0 +1,300 @@
+"""Finds a queue by its name, wherever it is; and keeps those that are in this node's memory.
+
+    a topic of this name         whoever has made it
+    in this node's memory
+    in another node's            as the directory says, or as a name says that a node has made up
+
+A node that wants a name tells the others, and then looks whether one of them has told the same. Of two that do so at
+once, at least one sees the other's claim: each answers a claim only after taking it over, and looks only after all
+answers. Whoever sees one withdraws. Nodes that cannot reach each other may both keep the name; when they meet again,
+the older queue ends, as its clients have most likely gone over to the newer one.
+"""
+
+from __future__ import annotations
+
+import re
+import secrets
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from functools import partial
+from weakref import WeakValueDictionary
+
+import structlog
+
+from raftmq.common.ids import NodeId
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.records.state import TopicKind
+from raftmq.errors import NotFound, PreconditionFailed, Unavailable
+from raftmq.protocols.amqp.context import Parts
+from raftmq.protocols.amqp.declarations import Declared
+from raftmq.protocols.amqp.leased_queue import LeasedQueue
+from raftmq.protocols.amqp.queue import ELSEWHERE, Queue
+from raftmq.protocols.amqp.topics import Topic
+from raftmq.protocols.amqp.transient.directory import Directory, Home, exchange_in
+from raftmq.protocols.amqp.transient.gossip import Telling
+from raftmq.protocols.amqp.transient.queue import Bury, MemoryQueue
+from raftmq.protocols.amqp.transient.remote_client import OtherNode, RemoteQueue
+from raftmq.v1 import queue_pb2
+
+_log = structlog.get_logger(__name__)
+
+GENERATED, REPLIES = "amq.gen-", "amq.rabbitmq.reply-to"
+_MADE_UP = re.compile(r"(?:amq\.gen-|amq\.rabbitmq\.reply-to\.)([0-9]{1,10})-[0-9a-f]{32}")
+_HIDDEN = 26
+"""Characters of such a name that no list shows."""
+QUEUES_MAX = 100_000
+"""In one node's memory."""
+FACTS_MAX = 300_000
+"""Its queues, their bindings and the queues that it consumes: all of them fit into one call to another node."""
+CATCH_UP_MS = 1_000
+
+
+def is_made_up(name: str) -> bool:
+    """Whether a node has made up this name. Nobody can guess it: to know it is the right to use its queue."""
+    return _MADE_UP.fullmatch(name) is not None
+
+
+class Queues:
+    """Queues go by ``own_name``."""
+
+    bury: Bury
+    unbound: Callable[[Iterable[str]], Awaitable[None]]
+    """Takes exchanges that have lost a binding. Whoever puts the port together sets both."""
+
+    def __init__(self, parts: Parts, directory: Directory, telling: Telling) -> None:
+        self._parts = parts
+        self._directory = directory
+        self._telling = telling
+        self.in_memory: dict[str, MemoryQueue] = {}
+        self._image = MetadataImage()
+        self._topics: dict[str, Topic] = {}
+        self._nodes: dict[NodeId, OtherNode] = {}
+        self._leased: WeakValueDictionary[str, LeasedQueue] = WeakValueDictionary()
+        """For as long as a consumer, a message or a task needs them."""
+        directory.on_others, telling.on_all = self._changed_elsewhere, self._end_older_twins
+
+    # -- finding -----------------------------------------------------------------------------------------------------
+
+    def target(self, key: str) -> Topic | MemoryQueue | RemoteQueue | None:
+        record = self._parts.cluster.image.topics.get(key)
+        if record is not None and record.kind is TopicKind.RECORDS:
+            topic = self._topics.get(key)
+            if topic is None or topic.identity != record.topic_id:
+                topic = self._topics[key] = Topic(self._parts, record, partial(self._has_consumers, key))
+            return topic
+        if (queue := self.in_memory.get(key)) is not None:
+            return queue
+        home = self._home(key)
+        if home is None:
+            return None
+        if home.node not in self._nodes:
+            self._nodes[home.node] = OtherNode(self._parts, home.node, self._telling.look_for)
+        return RemoteQueue(key, home, self._nodes[home.node])
+
+    def _home(self, key: str) -> Home | None:
+        """A queue for replies may be needed before its node has told of it."""
+        if (home := self._directory.home(key)) is not None:
+            return home
+        made_up = _MADE_UP.fullmatch(key)
+        if made_up is None or not self._directory.knows(node := NodeId(int(made_up[1]))):
+            return None
+        return Home(node, 0, Declared(key, durable=False, exclusive=True))
+
+    def known(self, key: str) -> Queue | None:
+        """By what this node knows now."""
+        source = self.target(key)
+        if source is None or isinstance(source, MemoryQueue):
+            return source
+        queue = self._leased.get(key)
+        if queue is None or queue.is_gone or queue.source.identity != source.identity:
+            self._end_if_replaced(key)
+            queue = self._leased[key] = LeasedQueue(self._parts, key, source.declared, self.consumers_changed, source)
+            queue.owner = ELSEWHERE if source.declared.exclusive else None
+        return queue
+
+    async def find(self, key: str, *, is_expected: bool = True) -> Queue | None:
+        """As ``known``, but sure that a queue in another node's memory is there. `is_expected`: and that a topic is
+        not, which may have been made a moment ago. Raises RaftmqError."""
+        if is_expected and self.target(key) is None:
+            await self._parts.cluster.catch_up(CATCH_UP_MS)
+        while True:  # a claim that is withdrawn may be followed by another
+            source = self.target(key)
+            if isinstance(source, MemoryQueue) and not source.claimed.is_set():
+                await source.claimed.wait()
+            elif not isinstance(source, RemoteQueue) or await self._is_at_home(key, source):
+                return self.known(key)
+            elif self._home(key) == source.home:
+                return None
+
+    async def _is_at_home(self, key: str, queue: RemoteQueue) -> bool:
+        try:
+            await queue.count(is_use=False)
+        except NotFound:
+            return False
+        except Unavailable:
+            if self._home(key) == queue.home:
+                raise
+        return self._home(key) == queue.home
+
+    def consumers(self, key: str) -> int:
+        """At all nodes."""
+        queue = self._leased.get(key) or self.in_memory.get(key)
+        return (0 if queue is None else queue.own_consumers()) + self._directory.consumers(key)
+
+    def _has_consumers(self, key: str) -> bool:
+        return self.consumers(key) > 0
+
+    def is_in_exclusive_use(self, queue: Queue) -> bool:
+        first = next(iter(queue.consumers), None)
+        return (first is not None and first.is_exclusive) or self._directory.has_exclusive_consumer(queue.key)
+
+    # -- those in this node's memory ---------------------------------------------------------------------------------
+
+    def listed(self) -> Iterator[tuple[str, queue_pb2.TemporaryQueue]]:
+        for key, queue in self.in_memory.items():
+            declared, (ready, ready_bytes) = queue.declared, queue.depth
+            yield key, queue_pb2.TemporaryQueue(
+                name=f"{key[:-_HIDDEN]}..." if is_made_up(key) else declared.name, node_id=self._directory.me,
+                exclusive=declared.exclusive, auto_delete=declared.auto_delete, consumers=self.consumers(key),
+                ready=ready, ready_bytes=ready_bytes,
+            )  # fmt: skip
+
+    def made_up_name(self, prefix: str) -> str:
+        return f"{prefix}{self._directory.me}-{secrets.token_hex(16)}"
+
+    def add(self, key: str, declared: Declared, owner: object | None) -> MemoryQueue:
+        """A queue that no other node knows of yet. Raises PreconditionFailed."""
+        self._expect_room(len(self.in_memory) < QUEUES_MAX)
+        queue = self.in_memory[key] = MemoryQueue(self._parts, key, declared, self, self.bury)
+        queue.owner = owner
+        if key.startswith(REPLIES):
+            self._directory.routes_version += 1
+            queue.claimed.set()
+        else:
+            self._directory.set_queue(key, Home(self._directory.me, queue.born, declared))
+        return queue
+
+    async def claim(self, queue: MemoryQueue) -> bool:
+        """Whether `queue`, which was just added, has its name to itself. If not, it is removed."""
+        try:
+            if not (queue.declared.exclusive and is_made_up(queue.key)):
+                await self._telling.told()
+            if self._directory.home(queue.key) is None and not queue.is_gone:
+                queue.claimed.set()
+                return True
+        finally:
+            if not queue.claimed.is_set():
+                self._remove(queue)
+        await self._telling.told()
+        return False
+
+    async def bind(self, queue: MemoryQueue, text: str, *, is_bound: bool) -> None:
+        """`text`: as ``directory.binding_text``. Raises PreconditionFailed."""
+        if queue.is_gone or (text in queue.bindings) == is_bound:
+            await self._telling.told()
+            return
+        if is_bound:
+            self._expect_room(True)
+            queue.bindings[text] = None
+        else:
+            del queue.bindings[text]
+        self._directory.set_binding(queue.key, text, is_bound=is_bound)
+        await (self._telling.told() if is_bound else self._tell_unbound([text]))
+
+    def _expect_room(self, has_room: bool) -> None:
+        if not has_room or len(self._directory.own) >= FACTS_MAX:
+            raise PreconditionFailed(
+                f"a node has at most {QUEUES_MAX} queues that do not last, and {FACTS_MAX} with their bindings"
+            )
+
+    async def delete(self, *queues: MemoryQueue) -> None:
+        """Return when all nodes know."""
+        await self._tell_unbound([text for queue in queues for text in self._remove(queue)])
+
+    def delete_now(self, queue: MemoryQueue) -> None:
+        if bindings := self._remove(queue):
+            self._parts.spawn(self._tell_unbound(bindings))
+
+    async def _tell_unbound(self, bindings: Iterable[str]) -> None:
+        await self._telling.told()
+        await self.unbound(set(map(exchange_in, bindings)))
+
+    def _remove(self, queue: MemoryQueue) -> Iterable[str]:
+        """Returns the bindings that it had."""
+        if queue.is_gone:
+            return ()
+        del self.in_memory[queue.key]
+        queue.end()
+        self._directory.routes_version += 1
+        self._directory.set_queue(queue.key, None)
+        self._directory.set_consumers(queue.key, 0, is_exclusive=False)
+        for text in queue.bindings:
+            self._directory.set_binding(queue.key, text, is_bound=False)
+        return queue.bindings
+
+    # -- what changes ------------------------------------------------------------------------------------------------
+
+    def consumers_changed(self, queue: Queue) -> None:
+        is_here = isinstance(queue, MemoryQueue)
+        if not queue.declared.exclusive and not (is_here and queue.is_gone):
+            first = next(iter(queue.consumers), None)
+            is_exclusive = first is not None and first.is_exclusive
+            self._directory.set_consumers(queue.key, queue.own_consumers(), is_exclusive=is_exclusive)
+        if isinstance(queue, MemoryQueue):
+            self._look_at_consumers(queue)
+
+    def _look_at_consumers(self, queue: MemoryQueue) -> None:
+        if queue.is_gone:
+            return
+        if queue.own_consumers() or self._directory.consumers(queue.key):
+            queue.had_consumers = True
+        elif queue.had_consumers and queue.declared.auto_delete:
+            self.delete_now(queue)
+        elif queue.had_consumers:
+            queue.touch()
+
+    def unused(self, queue: MemoryQueue) -> None:
+        if not self._has_consumers(queue.key):
+            self.delete_now(queue)
+
+    def _changed_elsewhere(self, key: str) -> None:
+        if (queue := self.in_memory.get(key)) is not None:
+            self._look_at_consumers(queue)
+        self._end_if_replaced(key)
+
+    def _end_if_replaced(self, key: str) -> None:
+        if (queue := self._leased.get(key)) is not None and not queue.is_gone:
+            source = self.target(key)
+            if source is None or isinstance(source, MemoryQueue) or source.identity != queue.source.identity:
+                queue.end()
+
+    def _end_older_twins(self) -> None:
+        for queue in list(self.in_memory.values()):
+            home = self._directory.home(queue.key)
+            if (
+                home is not None
+                and queue.claimed.is_set()
+                and (home.born, home.node) > (queue.born, self._directory.me)
+            ):
+                self._give_way(queue, f"a newer one at node {home.node}")
+
+    def _give_way(self, queue: MemoryQueue, to: str) -> None:
+        _log.warning("amqp queue gives way to another of its name", queue=queue.key, to=to)
+        self.delete_now(queue)
+
+    def follow_metadata(self) -> None:
+        """End what has lost its topic or its exchange."""
+        before, image = self._image, self._parts.cluster.image
+        self._image = image
+        if image.topics is before.topics and image.exchanges is before.exchanges:
+            return
+        for key, topic in list(self._topics.items()):
+            if (record := image.topics.get(key)) is None or record.topic_id != topic.identity:
+                del self._topics[key]
+                self._end_if_replaced(key)
+        for key in [key for key in self.in_memory if key in image.topics]:
+            self._give_way(self.in_memory[key], "a topic")
+        if gone := {name for name in self._directory.bound_exchanges() if name not in image.exchanges}:
+            for queue in self.in_memory.values():
+                for text in [text for text in queue.bindings if exchange_in(text) in gone]:
+                    del queue.bindings[text]
+                    self._directory.set_binding(queue.key, text, is_bound=False)

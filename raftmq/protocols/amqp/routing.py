@@ -1,0 +1,128 @@
+"""Which queues get a message: by raftmq's own exchanges and bindings, and by those of the queues in nodes' memory."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+
+from raftmq.common.frozen import frozen
+from raftmq.core.exchanges.router import Router, Step
+from raftmq.core.metadata.exchanges import ExchangeKind, ExchangeRecord
+from raftmq.protocols.amqp.context import PAUSE_S, Parts
+from raftmq.protocols.amqp.declarations import BUILT_IN, DELAYED, comparable, exchange_of, own_name, printable
+from raftmq.protocols.amqp.envelopes import Envelope
+from raftmq.protocols.amqp.errors import not_found
+from raftmq.protocols.amqp.queue import Target
+from raftmq.protocols.amqp.queues import CATCH_UP_MS, Queues
+from raftmq.protocols.amqp.transient.directory import Directory, place_of
+from raftmq.protocols.amqp.transient.queue import MemoryQueue
+from raftmq.settings import DELAY_MS_MAX
+
+REMEMBERED_MAX = 10_000
+FRESH_S = 1.0
+"""For so long, metadata that the controller has called current is believed to lack nothing."""
+
+
+@frozen
+class Route:
+    targets: tuple[Target, ...]
+    is_internal: bool = False
+    """Its exchange is not for publishers."""
+    may_delay: bool = False
+    fills_memory: bool = False
+    """A queue of this node is among them."""
+    refusal: str = ""
+    """As ``exchanges.Route`` has it."""
+
+    def delay_ms(self, envelope: Envelope) -> int:
+        asked = envelope.headers.get("x-delay") if self.may_delay else 0
+        if isinstance(asked, str) and asked.isascii() and asked.isdecimal() and len(asked) < 20:
+            asked = int(asked)
+        return min(max(0, asked), DELAY_MS_MAX) if isinstance(asked, int) else 0
+
+
+class _Router(Router):
+    """An alternate may have been declared after the exchange that names it: then only the label says so."""
+
+    def __init__(self, exchanges: Mapping[str, ExchangeRecord], before: Router | None, directory: Directory) -> None:
+        super().__init__(exchanges, before)
+        self._directory = directory
+
+    def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> Step:
+        exchange = self.exchanges[name]
+        in_memory = [binding for key in keys for binding in self._directory.fitting(exchange, key, headers)]
+        if fitting := (*super().step(name, keys, headers).bindings, *in_memory):
+            return Step(name, fitting)
+        alternate = exchange.alternate or own_name(exchange_of(exchange).arguments.get("alternate-exchange", ""))
+        return Step(name, (), alternate if alternate in self.exchanges else "")
+
+
+class Routes:
+    """Remembers routes until anything changes that they follow from."""
+
+    def __init__(self, parts: Parts, directory: Directory, queues: Queues) -> None:
+        self._parts = parts
+        self._directory = directory
+        self._queues = queues
+        self._router = _Router({}, None, directory)
+        self._known: dict[bytes, Route] = {}
+        self._known_by: tuple[int, int] | None = None
+        self._fresh_until_s = 0.0
+
+    def at_once(self, envelope: Envelope, keys: Sequence[str] = ()) -> Route | None:
+        """`keys`: further routing keys. None: it seems to reach no queue, and this node may just not know of it yet."""
+        known_by = (self._parts.cluster.image.version, self._directory.routes_version)
+        if known_by != self._known_by or len(self._known) >= REMEMBERED_MAX:
+            self._known, self._known_by = {}, known_by
+        route = None if keys else self._known.get(envelope.route)
+        route = route or self._route(envelope, keys)
+        if route is not None and (route.targets or asyncio.get_running_loop().time() < self._fresh_until_s):
+            return route
+        return None
+
+    async def surely(self, envelope: Envelope, keys: Sequence[str] = ()) -> Route:
+        """Raises Refusal where there is no such exchange. A node that is cut off from the controller waits: a message
+        that it called unroutable would be confirmed, and lost."""
+        cluster = self._parts.cluster
+        while not await cluster.catch_up(CATCH_UP_MS):
+            if (route := self.at_once(envelope, keys)) is not None:
+                return route
+            await asyncio.sleep(PAUSE_S)
+        self._fresh_until_s = asyncio.get_running_loop().time() + FRESH_S
+        if (route := self.at_once(envelope, keys)) is None:
+            raise not_found("exchange", envelope.exchange)
+        return route
+
+    def _route(self, envelope: Envelope, further_keys: Sequence[str]) -> Route | None:
+        name, keys = own_name(envelope.exchange), (envelope.key, *further_keys)
+        exchanges = self._parts.cluster.image.exchanges
+        if not name:
+            route, by_headers = self._to([own_name(key) for key in keys]), False
+        elif name in exchanges:
+            route, by_headers = self._through(exchanges, name, keys, envelope)
+        elif name in BUILT_IN:  # made when something is first bound to it
+            route, by_headers = Route(()), False
+        else:
+            return None
+        if not by_headers and not further_keys:
+            self._known[envelope.route] = route
+        return route
+
+    def _through(
+        self, exchanges: Mapping[str, ExchangeRecord], name: str, keys: Sequence[str], envelope: Envelope
+    ) -> tuple[Route, bool]:
+        """The route, and whether it depends on headers."""
+        if exchanges is not self._router.exchanges:
+            self._router = _Router(exchanges, self._router, self._directory)
+        headers = [(printable(header), comparable(value)) for header, value in envelope.headers.items()]
+        found = self._router.route(name, keys[0], headers, keys[1:])
+        reached = [topic if (place := place_of(topic)) is None else place[1] for topic in found.topics]
+        by_headers = any(exchanges[step.exchange].kind is ExchangeKind.HEADERS for step in found.steps)
+        declared = exchange_of(exchanges[name])
+        if found.refusal:
+            return Route((), refusal=found.refusal), by_headers
+        return self._to(reached, is_internal=declared.internal, may_delay=declared.type == DELAYED), by_headers
+
+    def _to(self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False) -> Route:
+        targets = tuple(target for key in dict.fromkeys(keys) if (target := self._queues.target(key)) is not None)
+        return Route(targets, is_internal, may_delay, any(isinstance(target, MemoryQueue) for target in targets))

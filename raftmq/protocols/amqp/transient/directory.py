@@ -1,0 +1,207 @@
+"""What every node knows of the queues in all nodes' memory: where each is, its bindings, and who consumes what. Pure.
+
+Each node has facts of its own, which it alone changes, and copies of those of the others (``telling``). Nothing has to
+be agreed on, and nothing is stored: a fact is of no use once its node is gone.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import TypeVar
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import NodeId
+from raftmq.core.exchanges.matching import Headers, Matcher
+from raftmq.core.metadata.exchanges import Binding, BindingHeader, Bindings, ExchangeRecord
+from raftmq.protocols.amqp.declarations import Declared, from_label
+
+
+class Kind(IntEnum):
+    """The numbers are on the wire."""
+
+    QUEUE = 1
+    BINDING = 2
+    CONSUMERS = 3
+
+
+T = TypeVar("T")
+Key = tuple[int, str, str]
+"""Kind, queue, and which binding."""
+_EXCLUSIVE = "exclusive"
+
+
+@frozen
+class Home:
+    """Where a queue is."""
+
+    node: NodeId
+    born: int
+    """Nanoseconds since 1970, by that node's clock: tells it from another one of its name."""
+    declared: Declared
+
+
+@dataclass(slots=True)
+class _Copy:
+    incarnation: int
+    version: int = 0
+    facts: dict[Key, str] = field(default_factory=dict)
+
+
+def binding_text(exchange: str, binding: Binding) -> str:
+    """All of a binding but its queue."""
+    headers = [[name, value.hex()] for name, value in binding.headers]
+    return json.dumps([exchange, binding.routing_key, headers, binding.any, binding.label])
+
+
+def exchange_in(text: str) -> str:
+    return str(json.loads(text)[0])
+
+
+def place_of(topic: str) -> tuple[NodeId, str] | None:
+    """The node and the queue that `Binding.topic` of a binding in here stands for; None: it is a topic."""
+    node, colon, queue = topic.partition(":")
+    return (NodeId(int(node)), queue) if colon else None
+
+
+class Directory:
+    """Queues go by ``own_name``."""
+
+    def __init__(self, me: NodeId) -> None:
+        self.me = me
+        self.own: dict[Key, str] = {}
+        self.version = 0
+        """Of `own`."""
+        self.routes_version = 0
+        """Changes whenever a message may go elsewhere than before."""
+        self.on_own: Callable[[Key], None] = lambda key: None
+        self.on_others: Callable[[str], None] = lambda queue: None
+        """Called when another node's facts about a queue have changed."""
+        self._copies: dict[NodeId, _Copy] = {}
+        self._homes: dict[str, dict[NodeId, Home]] = {}
+        self._consumers: dict[str, dict[NodeId, str]] = {}
+        self._bindings: dict[str, Bindings] = {}
+        self._matchers: dict[str, Matcher] = {}
+
+    # -- what is known -----------------------------------------------------------------------------------------------
+
+    def home(self, queue: str) -> Home | None:
+        """At another node. Of several, as there are for a moment when nodes claim a name at once, the newest."""
+        found = (home for home in self._homes.get(queue, {}).values() if home.node != self.me)
+        return max(found, key=lambda home: (home.born, home.node), default=None)
+
+    def consumers(self, queue: str) -> int:
+        """At other nodes."""
+        told = self._consumers.get(queue, {}).items()
+        return sum(1 if value == _EXCLUSIVE else int(value) for node, value in told if node != self.me)
+
+    def has_exclusive_consumer(self, queue: str) -> bool:
+        return _EXCLUSIVE in (value for node, value in self._consumers.get(queue, {}).items() if node != self.me)
+
+    def has_bindings(self, exchange: str) -> bool:
+        return exchange in self._bindings
+
+    def fitting(self, exchange: ExchangeRecord, key: str, headers: Headers) -> Collection[Binding]:
+        bindings = self._bindings.get(exchange.name)
+        if bindings is None:
+            return ()
+        matcher = self._matchers.get(exchange.name)
+        if matcher is None or matcher.exchange.bindings is not bindings or matcher.exchange.kind is not exchange.kind:
+            record = ExchangeRecord(exchange.name, exchange.kind, bindings=bindings)
+            matcher = self._matchers[exchange.name] = Matcher(record) if matcher is None else matcher.following(record)
+        return matcher.fitting(key, headers)
+
+    def bound_exchanges(self) -> Iterator[str]:
+        return iter(self._bindings)
+
+    def knows(self, node: NodeId) -> bool:
+        return node in self._copies
+
+    def has_facts_of(self, node: NodeId) -> bool:
+        return node in self._copies and bool(self._copies[node].facts)
+
+    # -- this node's facts -------------------------------------------------------------------------------------------
+
+    def set_queue(self, queue: str, home: Home | None) -> None:
+        self._set((Kind.QUEUE, queue, ""), "" if home is None else f"{home.born} {home.declared.label}")
+
+    def set_binding(self, queue: str, text: str, *, is_bound: bool) -> None:
+        self._set((Kind.BINDING, queue, text), "1" if is_bound else "")
+
+    def set_consumers(self, queue: str, count: int, *, is_exclusive: bool) -> None:
+        self._set((Kind.CONSUMERS, queue, ""), "" if not count else _EXCLUSIVE if is_exclusive else str(count))
+
+    def _set(self, key: Key, value: str) -> None:
+        if self._apply(self.me, self.own, key, value):
+            self.version += 1
+            self.on_own(key)
+
+    # -- those of others ---------------------------------------------------------------------------------------------
+
+    def hear(
+        self, node: NodeId, incarnation: int, since: int | None, version: int, facts: Iterable[tuple[Key, str]]
+    ) -> bool:
+        """Take over all facts of `node` (`since` None), or those that have changed after a version. False: changes
+        before them are missing, and nothing was taken over.
+
+        Calls may come twice, and overtake each other. A fact is told with its whole value, so changes that begin
+        before the version which is known here do no harm, and those that end before it are of no use.
+        """
+        copy = self._copies.get(node)
+        if since is not None and (copy is None or copy.incarnation != incarnation or copy.version < since):
+            return False
+        if copy is not None and copy.incarnation == incarnation and copy.version > version:
+            return True
+        copy = self._copies.setdefault(node, _Copy(incarnation))
+        copy.incarnation, copy.version = incarnation, version
+        self._change(node, copy, dict(facts) if since is not None else dict.fromkeys(copy.facts, "") | dict(facts))
+        return True
+
+    def forget(self, node: NodeId) -> None:
+        if (copy := self._copies.pop(node, None)) is not None:
+            self._change(node, copy, dict.fromkeys(copy.facts, ""))
+
+    def _change(self, node: NodeId, copy: _Copy, changes: dict[Key, str]) -> None:
+        changed = {key[1]: None for key, value in changes.items() if self._apply(node, copy.facts, key, value)}
+        for queue in changed:
+            self.on_others(queue)
+
+    def _apply(self, node: NodeId, facts: dict[Key, str], key: Key, value: str) -> bool:
+        if facts.get(key, "") == value:
+            return False
+        if value:
+            facts[key] = value
+        else:
+            del facts[key]
+        kind, queue, detail = key
+        if kind == Kind.CONSUMERS:
+            _put(self._consumers, queue, node, value or None)
+            return True
+        self.routes_version += 1
+        if kind == Kind.QUEUE:
+            born, _, label = value.partition(" ")
+            _put(
+                self._homes, queue, node, Home(node, int(born), from_label(label) or Declared(queue)) if value else None
+            )
+        elif kind == Kind.BINDING:
+            self._bind(node, queue, detail, is_bound=bool(value))
+        return True
+
+    def _bind(self, node: NodeId, queue: str, text: str, *, is_bound: bool) -> None:
+        exchange, key, listed, any_of, label = json.loads(text)
+        headers = tuple(BindingHeader(name, bytes.fromhex(value)) for name, value in listed)
+        binding = Binding(f"{node}:{queue}", "", key, headers, any_of, label)
+        before = self._bindings.get(exchange) or Bindings()
+        self._bindings[exchange] = before.changed(added=[binding]) if is_bound else before.changed(removed=[binding])
+        if not self._bindings[exchange]:
+            del self._bindings[exchange]
+            self._matchers.pop(exchange, None)
+
+
+def _put(index: dict[str, dict[NodeId, T]], queue: str, node: NodeId, value: T | None) -> None:
+    if value is not None:
+        index.setdefault(queue, {})[node] = value
+    elif index[queue].pop(node) is not None and not index[queue]:
+        del index[queue]

@@ -1,0 +1,206 @@
+"""A queue that does not last: in the memory of the node where it was declared, and gone with it.
+
+Messages leave by priority, then as they came; one that is put back has its place again. As in RabbitMQ, a message
+expires when it is the next one, and limits on length count messages that are ready.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import time
+from collections.abc import Callable, Sequence
+from math import inf
+from typing import NamedTuple, Protocol
+
+from raftmq.errors import QueueFull
+from raftmq.protocols.amqp.context import Parts
+from raftmq.protocols.amqp.declarations import Declared
+from raftmq.protocols.amqp.envelopes import Envelope
+from raftmq.protocols.amqp.queue import MESSAGE_BYTES, Message, Queue, Receipt, Verdict
+
+
+class Keeper(Protocol):
+    """Whoever has made the queue."""
+
+    def consumers_changed(self, queue: Queue) -> None: ...
+
+    def unused(self, queue: MemoryQueue) -> None:
+        """Nobody has asked for it for as long as ``x-expires`` says; it may have consumers."""
+
+
+Bury = Callable[[Declared, Message, str], None]
+"""Takes a dead letter: of which queue, and why."""
+
+
+class _Place(NamedTuple):
+    rank: int
+    """The negative priority."""
+    number: int
+    expires_s: float
+
+
+class MemoryQueue(Queue):
+    def __init__(self, parts: Parts, key: str, declared: Declared, keeper: Keeper, bury: Bury) -> None:
+        super().__init__(key, declared, keeper.consumers_changed)
+        self.born = time.time_ns()
+        self.bindings: dict[str, None] = {}
+        """As ``directory.binding_text``."""
+        self.guests = 0
+        """Consumers that stand for those of another node."""
+        self.had_consumers = False
+        self.claimed = asyncio.Event()
+        """Set when it is sure that no other node has a queue of this name, or that one has."""
+        self._parts = parts
+        self._keeper = keeper
+        self._bury = bury
+        given = declared.arguments
+        self._ttl_ms: float = given.get("x-message-ttl", inf)
+        self._length_max: float = given.get("x-max-length", inf)
+        self._bytes_max: float = given.get("x-max-length-bytes", inf)
+        self._priority_max: int = given.get("x-max-priority", 0)
+        self._deliveries_max: float = given.get("x-delivery-limit", -1) + 1 or inf
+        self._rejects = given.get("x-overflow") == "reject-publish"
+        self._ready: list[tuple[_Place, Message]] = []
+        """A heap. No two have the same place."""
+        self._ready_bytes = 0
+        self._numbers = 0
+        self._expiry: asyncio.TimerHandle | None = None
+        self._idle: asyncio.TimerHandle | None = None
+        self._delayed: dict[Message, asyncio.TimerHandle] = {}
+        self.touch()
+
+    def own_consumers(self) -> int:
+        return len(self.consumers) - self.guests
+
+    @property
+    def depth(self) -> tuple[int, int]:
+        """Messages that are ready, and the bytes of their bodies."""
+        return len(self._ready), self._ready_bytes
+
+    def touch(self) -> None:
+        if self._idle is not None:
+            self._idle.cancel()
+        if (life_ms := self.declared.arguments.get("x-expires")) and not self.is_gone:
+            self._idle = asyncio.get_running_loop().call_later(life_ms / 1000, self._keeper.unused, self)
+
+    def put(self, envelope: Envelope, body: bytes, receipt: Receipt, delay_ms: int = 0) -> None:
+        if self.is_gone:
+            return
+        if self._rejects and (len(self._ready) >= self._length_max or self._ready_bytes + len(body) > self._bytes_max):
+            self._expire()
+            if self._ready or not self.consumers.room(1):
+                receipt.error = QueueFull(f"queue {self.declared.name!r} is as long as it may be")
+                return
+        message = Message(envelope, body)
+        self._parts.bytes_in_memory += _size(message)
+        if delay_ms:
+            self._delayed[message] = asyncio.get_running_loop().call_later(delay_ms / 1000, self._arrive, message)
+        else:
+            self._arrive(message)
+
+    def _arrive(self, message: Message) -> None:
+        self._delayed.pop(message, None)
+        self._numbers += 1
+        own_ms = message.envelope.ttl_ms
+        ttl_ms = self._ttl_ms if own_ms is None else min(own_ms, self._ttl_ms)
+        rank = -min(message.envelope.priority, self._priority_max)
+        message.place = _Place(rank, self._numbers, asyncio.get_running_loop().time() + ttl_ms / 1000)
+        if not self._ready and (taker := self.consumers.next()) is not None:
+            taker.take([message])  # also with a time to live of 0, which means "at once or never"
+            return
+        self._push(message)
+        self.feed()
+
+    def _push(self, message: Message) -> None:
+        heapq.heappush(self._ready, (message.place, message))
+        self._ready_bytes += len(message.body)
+
+    def _pop(self) -> Message:
+        _, message = heapq.heappop(self._ready)
+        self._ready_bytes -= len(message.body)
+        return message
+
+    def next(self) -> Message | None:
+        """Take the next message that is ready."""
+        self._expire()
+        return self._pop() if self._ready else None
+
+    def feed(self) -> None:
+        self._expire()
+        while self._ready and (taker := self.consumers.next()) is not None:
+            taker.take([self._pop()])
+            self._expire()
+        while not self._rejects and (len(self._ready) > self._length_max or self._ready_bytes > self._bytes_max):
+            self._die(self._pop(), "maxlen")
+        self._expire_on_time()
+
+    def _expire(self) -> None:
+        while self._ready and self._ready[0][0].expires_s <= asyncio.get_running_loop().time():
+            self._die(self._pop(), "expired")
+
+    def _expire_on_time(self) -> None:
+        if not self._ready or (due_s := self._ready[0][0].expires_s) == inf:
+            return
+        if self._expiry is not None:
+            if self._expiry.when() <= due_s:
+                return
+            self._expiry.cancel()
+        self._expiry = asyncio.get_running_loop().call_at(due_s + 0.001, self._is_due)
+
+    def _is_due(self) -> None:
+        self._expiry = None
+        self.feed()
+
+    def settle(self, verdict: Verdict, messages: Sequence[Message]) -> None:
+        for message in messages:
+            if verdict is Verdict.ACK or self.is_gone:
+                self._parts.bytes_in_memory -= _size(message)
+            elif verdict is Verdict.REJECT:
+                self._die(message, "rejected")
+            else:
+                message.deliveries += verdict is Verdict.REQUEUE
+                if message.deliveries >= self._deliveries_max:
+                    self._die(message, "delivery_limit")
+                else:
+                    self._push(message)
+        if verdict in (Verdict.REQUEUE, Verdict.UNDELIVERED):
+            self.feed()
+
+    def _die(self, message: Message, reason: str) -> None:
+        self._parts.bytes_in_memory -= _size(message)
+        self._bury(self.declared, message, reason)
+
+    async def get(self) -> tuple[Message | None, int]:
+        self.touch()
+        message = self.next()
+        self.feed()
+        return message, len(self._ready)
+
+    async def count(self, *, is_use: bool = False) -> int:
+        if is_use:
+            self.touch()
+        self._expire()
+        return len(self._ready)
+
+    async def purge(self) -> int:
+        return self._clear()
+
+    def _clear(self) -> int:
+        ready, self._ready, self._ready_bytes = self._ready, [], 0
+        self._parts.bytes_in_memory -= sum(_size(message) for _, message in ready)
+        return len(ready)
+
+    def end(self) -> None:
+        super().end()
+        self.claimed.set()
+        self._clear()
+        self._parts.bytes_in_memory -= sum(map(_size, self._delayed))
+        for timer in (self._expiry, self._idle, *self._delayed.values()):
+            if timer is not None:
+                timer.cancel()
+        self._delayed.clear()
+
+
+def _size(message: Message) -> int:
+    return MESSAGE_BYTES + message.envelope.size + len(message.body)

@@ -1,0 +1,340 @@
+"""One consumer group of Kafka's classic protocol: all members join, the first of them assigns the partitions.
+
+    EMPTY ──join──> JOINING ──all have joined, or time is up──> SYNCING ──the leader has assigned──> STABLE
+                       ^                                           │                                    │
+                       └───────── a member joins, leaves or falls silent, or reads something else ──────┘
+
+Members learn of a new round from the answer to a heartbeat, and join again. A member whose answer to JoinGroup or
+SyncGroup is still due is not expired: it is waiting for others.
+
+Time and the event loop are the caller's: it passes the present time in seconds, and calls ``advance`` at ``deadline``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import Enum
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import Term
+from raftmq.core.consumer_groups.types import ClassicMembers
+from raftmq.internal.v1 import groups_pb2
+from raftmq.protocols.kafka.errors import ErrorCode, GroupError
+
+FIRST_JOIN_S = 0.5
+"""How long the first round of a group waits for further members: they often start together."""
+
+
+class State(Enum):
+    """With the names that Kafka's tools show."""
+
+    EMPTY = "Empty"
+    JOINING = "PreparingRebalance"
+    SYNCING = "CompletingRebalance"
+    STABLE = "Stable"
+
+
+@dataclass(slots=True)
+class ClassicMember:
+    member_id: str
+    instance_id: str | None
+    client_id: str
+    client_host: str
+    session_s: float
+    rebalance_s: float
+    protocols: Mapping[str, bytes]
+    """What the member reads, in the words of each assignor that it knows, by its name."""
+    heard_at: float
+    assignment: bytes = b""
+    joined: asyncio.Future[Joined] | None = None
+    """The answer to its JoinGroup, while that is due."""
+    synced: asyncio.Future[bytes] | None = None
+
+
+@frozen
+class Joined:
+    """The answer to JoinGroup. `members`: for the leader, what each member reads."""
+
+    generation: int
+    protocol: str
+    leader: str
+    member_id: str
+    members: tuple[tuple[str, str | None, bytes], ...] = ()
+
+
+@dataclass(slots=True)
+class ClassicGroup:
+    """`term`: that of the coordinator that knows it; after another one it is read from the log."""
+
+    generation: int = 0
+    protocol_type: str = ""
+    protocol: str = ""
+    leader: str = ""
+    state: State = State.EMPTY
+    members: dict[str, ClassicMember] = field(default_factory=dict)
+    term: Term = Term(0)
+    _promised: dict[str, float] = field(default_factory=dict)
+    """Member ids that were given out and not used yet, and until when they may be."""
+    _join_until: float = 0.0
+    _is_first_round: bool = False
+
+    # -- requests ----------------------------------------------------------------------------------------------------
+
+    def promise(self, member_id: str, now: float, session_s: float) -> None:
+        """Let a client join under `member_id`. An answer that never arrives leaves no member behind that way."""
+        self._promised[member_id] = now + session_s
+
+    def join(self, member: ClassicMember, protocol_type: str, now: float) -> asyncio.Future[Joined]:
+        """The answer, when this round has ended. Raises GroupError."""
+        known = self.members.get(member.member_id)
+        if known is None and member.instance_id is not None:
+            known = self._of_instance(member.instance_id)
+        if known is None and member.member_id not in self._promised and member.instance_id is None:
+            raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
+        others = [other for other in self.members.values() if other is not known]
+        if not member.protocols or (others and not self._agrees(member, protocol_type, others)):
+            raise GroupError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL)
+        self._promised.pop(member.member_id, None)
+        answer: asyncio.Future[Joined] = asyncio.get_running_loop().create_future()
+        if known is not None and self._goes_on(known, member):
+            self._replace(known, member)
+            answer.set_result(self._joined(member, as_leader=known.member_id == member.member_id))
+            return answer
+        if known is not None:
+            self._end(known, GroupError(ErrorCode.FENCED_INSTANCE_ID))
+            del self.members[known.member_id]
+            self.leader = member.member_id if known.member_id == self.leader else self.leader
+        self.protocol_type = protocol_type
+        member.joined = answer
+        self.members[member.member_id] = member
+        self.begin(now, is_first=len(self.members) == 1)
+        self.advance(now)
+        return answer
+
+    def sync(
+        self, member_id: str, instance_id: str | None, generation: int, shares: Mapping[str, bytes], now: float
+    ) -> asyncio.Future[bytes]:
+        """The member's assignment, once the leader has sent it. Raises GroupError."""
+        member = self.heartbeat(member_id, instance_id, generation, now)
+        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        if self.state is State.STABLE:
+            answer.set_result(member.assignment)
+            return answer
+        member.synced = answer
+        if member_id == self.leader:
+            for other in self.members.values():
+                other.assignment = shares.get(other.member_id, b"")
+            self.state = State.STABLE
+        return answer
+
+    def release(self) -> None:
+        """Answer every SyncGroup that waits: what the leader has assigned is safe."""
+        for member in self.members.values():
+            if member.synced is not None and not member.synced.done():
+                member.synced.set_result(member.assignment)
+            member.synced = None
+
+    def heartbeat(self, member_id: str, instance_id: str | None, generation: int, now: float) -> ClassicMember:
+        """Raises GroupError."""
+        member = self.member(member_id, instance_id, generation)
+        member.heard_at = now
+        if self.state is State.JOINING:
+            raise GroupError(ErrorCode.REBALANCE_IN_PROGRESS)
+        return member
+
+    def leave(self, member_id: str, instance_id: str | None, now: float) -> None:
+        """Raises GroupError."""
+        if instance_id is not None and not member_id:  # an operator removes a static member by its name
+            found = self._of_instance(instance_id)
+        else:
+            found = self.members.get(member_id)
+        if found is None:
+            if self._promised.pop(member_id, None) is not None:
+                return
+            raise GroupError(ErrorCode.UNKNOWN_MEMBER_ID)
+        self._remove([found], now)
+
+    def member(self, member_id: str, instance_id: str | None, generation: int) -> ClassicMember:
+        """The member that sent a request. Raises GroupError unless it is one of the present generation."""
+        member = self.members.get(member_id)
+        if member is None:
+            is_replaced = instance_id is not None and self._of_instance(instance_id) is not None
+            raise GroupError(ErrorCode.FENCED_INSTANCE_ID if is_replaced else ErrorCode.UNKNOWN_MEMBER_ID)
+        if generation != self.generation:
+            raise GroupError(ErrorCode.ILLEGAL_GENERATION)
+        return member
+
+    def end(self, error: GroupError) -> None:
+        """Answer everybody who waits with `error`."""
+        for member in self.members.values():
+            self._end(member, error)
+
+    # -- time --------------------------------------------------------------------------------------------------------
+
+    def deadline(self) -> float | None:
+        """When ``advance`` has something to do at the latest; None: never."""
+        ends = [member.heard_at + member.session_s for member in self.members.values() if not self._waits(member)]
+        ends += self._promised.values()
+        if self.state is State.JOINING:
+            ends.append(self._join_until)
+        return min(ends, default=None)
+
+    def advance(self, now: float) -> None:
+        """Expire members that were not heard, and end the round of joining once all are there or its time is up."""
+        self._promised = {name: until for name, until in self._promised.items() if until > now}
+        silent = [
+            member
+            for member in self.members.values()
+            if not self._waits(member) and member.heard_at + member.session_s <= now
+        ]
+        if silent:
+            self._remove(silent, now)
+        if self.state is not State.JOINING:
+            return
+        all_joined = all(member.joined is not None for member in self.members.values()) and not self._promised
+        if now >= self._join_until or (all_joined and not self._is_first_round):
+            self._complete(now)
+
+    # -- inside ------------------------------------------------------------------------------------------------------
+
+    @staticmethod
+    def _waits(member: ClassicMember) -> bool:
+        return member.joined is not None or member.synced is not None
+
+    def _of_instance(self, instance_id: str) -> ClassicMember | None:
+        return next((member for member in self.members.values() if member.instance_id == instance_id), None)
+
+    def _agrees(self, member: ClassicMember, protocol_type: str, others: Sequence[ClassicMember]) -> bool:
+        if protocol_type != self.protocol_type:
+            return False
+        return any(all(name in other.protocols for other in others) for name in member.protocols)
+
+    def _goes_on(self, known: ClassicMember, member: ClassicMember) -> bool:
+        """Whether a member that joins again changes nothing: it has lost the answer, or was restarted under its
+        instance id."""
+        if known.protocols != member.protocols:
+            return False
+        if known.member_id != member.member_id:
+            return self.state is State.STABLE
+        return self.state is State.SYNCING or (self.state is State.STABLE and member.member_id != self.leader)
+
+    def _replace(self, known: ClassicMember, member: ClassicMember) -> None:
+        """`member` has the place of `known`, which is the same program in an earlier life."""
+        if known.member_id != member.member_id:
+            self._end(known, GroupError(ErrorCode.FENCED_INSTANCE_ID))
+        member.assignment = known.assignment
+        self.members = {
+            (member.member_id if other is known else name): (member if other is known else other)
+            for name, other in self.members.items()
+        }
+        if self.leader == known.member_id:
+            self.leader = member.member_id
+
+    def begin(self, now: float, *, is_first: bool = False) -> None:
+        """Begin a round of joining, unless one is under way. `is_first`: the group had no members."""
+        if self.state is State.JOINING:
+            return
+        for member in self.members.values():
+            if member.synced is not None and not member.synced.done():
+                member.synced.set_exception(GroupError(ErrorCode.REBALANCE_IN_PROGRESS))
+            member.synced = None
+        self.state = State.JOINING
+        self._is_first_round = is_first
+        longest = max(member.rebalance_s for member in self.members.values())
+        self._join_until = now + (FIRST_JOIN_S if is_first else longest)
+
+    def _remove(self, gone: Sequence[ClassicMember], now: float) -> None:
+        for member in gone:
+            self._end(member, GroupError(ErrorCode.UNKNOWN_MEMBER_ID))
+            del self.members[member.member_id]
+        if self.members:
+            self.begin(now)
+            self.advance(now)
+        else:
+            self.state, self.leader, self.generation = State.EMPTY, "", self.generation + 1
+
+    @staticmethod
+    def _end(member: ClassicMember, error: GroupError) -> None:
+        for answer in (member.joined, member.synced):
+            if answer is not None and not answer.done():
+                answer.set_exception(error)
+        member.joined = member.synced = None
+
+    def _complete(self, now: float) -> None:
+        """End the round of joining without those that have not joined again."""
+        for member in [member for member in self.members.values() if member.joined is None]:
+            del self.members[member.member_id]
+        self.generation += 1
+        if not self.members:
+            self.state, self.leader = State.EMPTY, ""
+            return
+        self.state = State.SYNCING
+        if self.leader not in self.members:
+            self.leader = next(iter(self.members))
+        first, *others = self.members.values()
+        common = [name for name in first.protocols if all(name in other.protocols for other in others)]
+        self.protocol = common[0]
+        for member in self.members.values():
+            answer, member.joined, member.heard_at = member.joined, None, now
+            if answer is not None and not answer.done():
+                answer.set_result(self._joined(member, as_leader=True))
+
+    def _joined(self, member: ClassicMember, *, as_leader: bool) -> Joined:
+        """`as_leader` False: the leader was restarted, and is to take over its assignment as it is. It is told that
+        another one leads, which is how clients of all versions understand it."""
+        leads = member.member_id == self.leader
+        if not leads or not as_leader:
+            leader = self.leader if not leads else ""
+            return Joined(self.generation, self.protocol, leader, member.member_id)
+        everybody = tuple(
+            (other.member_id, other.instance_id, other.protocols[self.protocol]) for other in self.members.values()
+        )
+        return Joined(self.generation, self.protocol, self.leader, member.member_id, everybody)
+
+
+# -- in the coordinators' log, so that the next coordinator goes on with the same members ------------------------------
+
+
+def to_log(group: ClassicGroup) -> ClassicMembers | None:
+    """None: the group has no members."""
+    if not group.members:
+        return None
+    message = groups_pb2.ClassicGroup(
+        generation=group.generation, protocol_type=group.protocol_type, protocol=group.protocol, leader=group.leader
+    )
+    for member in group.members.values():
+        message.members.add(
+            member_id=member.member_id,
+            instance_id=member.instance_id,
+            client_id=member.client_id,
+            client_host=member.client_host,
+            session_timeout_ms=round(member.session_s * 1000),
+            rebalance_timeout_ms=round(member.rebalance_s * 1000),
+            subscriptions=[
+                groups_pb2.ClassicSubscription(protocol=name, metadata=metadata)
+                for name, metadata in member.protocols.items()
+            ],
+            assignment=member.assignment,
+        )
+    return ClassicMembers(group.generation, frozenset(group.members), message.SerializeToString())
+
+
+def from_log(members: ClassicMembers, now: float) -> ClassicGroup:
+    """The group as its last coordinator had assigned it. Each member has its whole session to be heard again."""
+    message = groups_pb2.ClassicGroup.FromString(members.content)
+    group = ClassicGroup(message.generation, message.protocol_type, message.protocol, message.leader, State.STABLE)
+    for member in message.members:
+        group.members[member.member_id] = ClassicMember(
+            member_id=member.member_id,
+            instance_id=member.instance_id if member.HasField("instance_id") else None,
+            client_id=member.client_id,
+            client_host=member.client_host,
+            session_s=member.session_timeout_ms / 1000,
+            rebalance_s=member.rebalance_timeout_ms / 1000,
+            protocols={subscribed.protocol: subscribed.metadata for subscribed in member.subscriptions},
+            heard_at=now,
+            assignment=member.assignment,
+        )
+    return group

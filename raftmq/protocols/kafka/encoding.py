@@ -1,0 +1,339 @@
+"""How Kafka's protocol writes messages, for all versions of a message that are declared in one text.
+
+A declaration has a line for each field: ``name: kind``, then ``@3`` or ``@2-4`` where only some versions have the
+field, then ``=-1`` where a missing value is not 0, false or empty. Kinds are those of `_NUMBERS`, ``string``,
+``bytes``, ``uuid``, and an array ``[kind]``; ``?`` behind them allows null. An array of structures is written ``[]``, a
+single structure ``{}``, and their fields stand below them, further in.
+
+From one version on, each message is *flexible*: lengths are varints of length + 1, and each structure ends with tagged
+fields, which are skipped in requests and never sent.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import struct
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from itertools import pairwise
+from types import SimpleNamespace
+from typing import Any
+from uuid import UUID
+
+from raftmq.common.frozen import frozen
+from raftmq.core.records.wire import varint
+
+Read = Callable[[bytes, int], tuple[Any, int]]
+"""(data, position) -> (value, position behind it). Raises Malformed, struct.error or IndexError."""
+Write = Callable[[Any, list[bytes]], None]
+
+_NUMBERS = {"bool": ">?", "int8": ">b", "int16": ">h", "int32": ">i", "int64": ">q"}
+_LINE = re.compile(r"(\w+): ([\w\[\]{}]+)(\?)?(?:@(\d+)(?:-(\d+))?)?(?:=(-?\w+))?")
+_ANY_VERSION = 2**15 - 1
+_VARINT_BYTES_MAX = 5
+_NULL = 0x80
+"""A byte from here on is negative, and says that there is no structure."""
+TAGS_MAX = 64
+"""Most tagged fields of a structure."""
+ITEMS_MAX = 50_000
+"""In all lists of a request together: more than a cluster has partitions. Each takes a byte, and some work."""
+
+
+class Malformed(ValueError):
+    """The bytes are not a message of that kind."""
+
+
+@frozen
+class Field:
+    name: str
+    kind: str | tuple[Field, ...]
+    """The fields, for a structure or an array of them."""
+    is_array: bool
+    is_nullable: bool
+    first: int
+    last: int
+    missing: Any
+    """The value where a message lacks it."""
+
+
+def declare(text: str) -> tuple[Field, ...]:
+    return _fields([line for line in text.splitlines() if line.strip()])
+
+
+def _fields(lines: Sequence[str]) -> tuple[Field, ...]:
+    """The fields that stand furthest out, each with those below it."""
+    indent = len(lines[0]) - len(lines[0].lstrip())
+    outer = [number for number, line in enumerate(lines) if line[indent] != " "]
+    return tuple(_field(lines[begin], lines[begin + 1 : end]) for begin, end in pairwise([*outer, len(lines)]))
+
+
+def _field(line: str, below: Sequence[str]) -> Field:
+    found = _LINE.fullmatch(line.strip())
+    assert found is not None, f"{line!r} declares no field"
+    name, shape, null, first, last, default = found.groups()
+    kind, is_array, is_nullable = _fields(below) if below else shape.strip("[]"), shape[0] == "[", null is not None
+    missing = _missing(kind, is_array, is_nullable) if default is None else default == "true" or int(default)
+    return Field(name, kind, is_array, is_nullable, int(first or 0), int(last or _ANY_VERSION), missing)
+
+
+def _missing(kind: str | tuple[Field, ...], is_array: bool, is_nullable: bool) -> Any:
+    if is_nullable:
+        return None
+    if is_array:
+        return ()
+    if isinstance(kind, tuple):
+        return {}
+    return {"string": "", "bytes": b"", "uuid": UUID(int=0), "bool": False}.get(kind, 0)
+
+
+def reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:
+    """A function that reads a structure of `version`. Fields that this version lacks have their defaults."""
+    absent = {field.name: field.missing for field in fields}
+    parts = [(field.name, _field_reader(field, version, flexible)) for field in fields if _has(field, version)]
+
+    def read(data: bytes, at: int) -> tuple[SimpleNamespace, int]:
+        values = absent.copy()
+        for name, read_field in parts:
+            values[name], at = read_field(data, at)
+        if flexible:
+            at = skip_tags(data, at)
+        return SimpleNamespace(**values), at
+
+    return read
+
+
+def writer(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Write:
+    """A function that writes a structure of `version` from a mapping. What the mapping lacks has its default."""
+    parts = [
+        (field.name, field.missing, _field_writer(field, version, flexible)) for field in fields if _has(field, version)
+    ]
+
+    def write(values: Mapping[str, Any], out: list[bytes]) -> None:
+        for name, default, write_field in parts:
+            write_field(values.get(name, default), out)
+        if flexible:
+            out.append(b"\0")
+
+    return write
+
+
+def _has(field: Field, version: int) -> bool:
+    return field.first <= version <= field.last
+
+
+# -- reading ---------------------------------------------------------------------------------------------------------
+
+
+def _field_reader(field: Field, version: int, flexible: bool) -> Read:
+    kind = field.kind
+    read = reader(kind, version, flexible=flexible) if isinstance(kind, tuple) else _VALUE_READERS[kind, flexible]
+    if field.is_array:
+        return _array_reader(read, flexible)
+    return _nullable_reader(read) if isinstance(kind, tuple) and field.is_nullable else read
+
+
+def _nullable_reader(read: Read) -> Read:
+    """Of a structure that may be null: a byte before it says whether it is there."""
+    return lambda data, at: read(data, at + 1) if data[at] < _NULL else (None, at + 1)
+
+
+def _number_reader(layout: str) -> Read:
+    packed = struct.Struct(layout)
+    unpack, size = packed.unpack_from, packed.size
+    return lambda data, at: (unpack(data, at)[0], at + size)
+
+
+def read_varint(data: bytes, at: int) -> tuple[int, int]:
+    """An unsigned number of at most 32 bits."""
+    value = data[at]
+    if value < 0x80:
+        return value, at + 1
+    value &= 0x7F
+    for position in range(1, _VARINT_BYTES_MAX):
+        byte = data[at + position]
+        value |= (byte & 0x7F) << 7 * position
+        if byte < 0x80:
+            return value, at + position + 1
+    raise Malformed("a number is longer than 32 bits")
+
+
+_read_int16, _read_int32 = _number_reader(">h"), _number_reader(">i")
+
+
+def _size_reader(classic: Read, flexible: bool) -> Read:
+    """Reads the length of what follows; -1: null."""
+
+    def compact(data: bytes, at: int) -> tuple[int, int]:
+        value, at = read_varint(data, at)
+        return value - 1, at
+
+    return compact if flexible else classic
+
+
+def _bytes_reader(read_size: Read) -> Read:
+    def read(data: bytes, at: int) -> tuple[bytes | None, int]:
+        size, at = read_size(data, at)
+        end = at + size
+        if size < 0:
+            return None, at
+        if end > len(data):
+            raise Malformed(f"{size} bytes are announced, {len(data) - at} are there")
+        return data[at:end], end
+
+    return read
+
+
+def _string_reader(read_size: Read) -> Read:
+    read_bytes = _bytes_reader(read_size)
+
+    def read(data: bytes, at: int) -> tuple[str | None, int]:
+        value, at = read_bytes(data, at)
+        try:
+            return None if value is None else value.decode(), at
+        except UnicodeDecodeError:
+            raise Malformed("a text is not UTF-8") from None
+
+    return read
+
+
+class _Items(threading.local):
+    left: float = math.inf
+
+
+_items = _Items()
+
+
+def request_reader(fields: tuple[Field, ...], version: int, *, flexible: bool) -> Read:
+    """As ``reader``, for a message as a whole, which has at most `ITEMS_MAX` items. Any thread may read."""
+    read = reader(fields, version, flexible=flexible)
+
+    def read_request(data: bytes, at: int) -> tuple[SimpleNamespace, int]:
+        _items.left = ITEMS_MAX
+        try:
+            return read(data, at)
+        finally:
+            _items.left = math.inf
+
+    return read_request
+
+
+def _array_reader(read_item: Read, flexible: bool) -> Read:
+    read_size = _size_reader(_read_int32, flexible)
+
+    def read(data: bytes, at: int) -> tuple[list[Any] | None, int]:
+        count, at = read_size(data, at)
+        if count < 0:
+            return None, at
+        if count > len(data) - at:  # each item has a byte at least
+            raise Malformed(f"{count} items are announced in {len(data) - at} bytes")
+        _items.left -= count
+        if _items.left < 0:
+            raise Malformed(f"a request has more than {ITEMS_MAX} items in its lists")
+        items = []
+        for _ in range(count):
+            item, at = read_item(data, at)
+            items.append(item)
+        return items, at
+
+    return read
+
+
+def _read_uuid(data: bytes, at: int) -> tuple[UUID, int]:
+    if at + 16 > len(data):
+        raise Malformed("an id is cut short")
+    return UUID(bytes=data[at : at + 16]), at + 16
+
+
+def skip_tags(data: bytes, at: int) -> int:
+    """The position behind the tagged fields at `at`."""
+    count, at = read_varint(data, at)
+    if count > TAGS_MAX:
+        raise Malformed(f"{count} tagged fields, at most {TAGS_MAX}")
+    for _ in range(count):
+        _, at = read_varint(data, at)
+        size, at = read_varint(data, at)
+        at += size
+    if at > len(data):
+        raise Malformed("a tagged field is cut short")
+    return at
+
+
+_VALUE_READERS: dict[tuple[str, bool], Read] = {
+    (kind, flexible): read
+    for flexible in (False, True)
+    for kind, read in {
+        **{name: _number_reader(layout) for name, layout in _NUMBERS.items()},
+        "string": _string_reader(_size_reader(_read_int16, flexible)),
+        "bytes": _bytes_reader(_size_reader(_read_int32, flexible)),
+        "uuid": _read_uuid,
+    }.items()
+}
+
+
+# -- writing ---------------------------------------------------------------------------------------------------------
+
+
+def _field_writer(field: Field, version: int, flexible: bool) -> Write:
+    kind = field.kind
+    if isinstance(kind, tuple):
+        write = writer(kind, version, flexible=flexible)
+        if field.is_nullable and not field.is_array:
+            write = _nullable_writer(write)
+    elif kind in ("string", "bytes"):
+        write = _bytes_writer(">h" if kind == "string" else ">i", flexible, field.is_nullable and not field.is_array)
+    else:
+        write = _VALUE_WRITERS[kind]
+    return _array_writer(write, flexible, field.is_nullable) if field.is_array else write
+
+
+def _nullable_writer(write: Write) -> Write:
+    def write_or_null(value: Any, out: list[bytes]) -> None:
+        if value is None:
+            out.append(b"\xff")
+        else:
+            out.append(b"\1")
+            write(value, out)
+
+    return write_or_null
+
+
+def _number_writer(layout: str) -> Write:
+    pack = struct.Struct(layout).pack
+    return lambda value, out: out.append(pack(value))
+
+
+def _bytes_writer(layout: str, flexible: bool, nullable: bool) -> Write:
+    """Writes texts and bytes. Null is written as empty where the protocol does not allow it."""
+    pack = struct.Struct(layout).pack
+
+    def write(value: str | bytes | None, out: list[bytes]) -> None:
+        if value is None and nullable:
+            out.append(b"\0" if flexible else pack(-1))
+            return
+        data = value.encode() if isinstance(value, str) else value or b""
+        out.append(varint(len(data) + 1) if flexible else pack(len(data)))
+        out.append(data)
+
+    return write
+
+
+def _array_writer(write_item: Write, flexible: bool, nullable: bool) -> Write:
+    pack = struct.Struct(">i").pack
+
+    def write(items: Sequence[Any] | None, out: list[bytes]) -> None:
+        if items is None and nullable:
+            out.append(b"\0" if flexible else pack(-1))
+            return
+        items = items or ()
+        out.append(varint(len(items) + 1) if flexible else pack(len(items)))
+        for item in items:
+            write_item(item, out)
+
+    return write
+
+
+_VALUE_WRITERS: dict[str, Write] = {
+    **{name: _number_writer(layout) for name, layout in _NUMBERS.items()},
+    "uuid": lambda value, out: out.append(value.bytes),
+}

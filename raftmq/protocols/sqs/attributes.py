@@ -1,0 +1,270 @@
+"""Queues, their names and their attributes in raftmq's terms. Pure.
+
+A queue is a topic that has the queue group "sqs". Each attribute is kept in one place, so that it cannot disagree with
+itself: with the group's settings if there is one for it, where 'raftmq queue set' finds it too; else in the label.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any
+
+from raftmq.common.frozen import frozen
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.metadata.queue_groups import QueueGroupRecord, find
+from raftmq.protocols.sqs.errors import Refusal, invalid, shown
+from raftmq.protocols.sqs.fields import json_object
+from raftmq.protocols.sqs.label import DELAY_S_MAX, MESSAGE_BYTES_MAX, WAIT_S_MAX, Label, label_of
+from raftmq.settings import LEASE_MS_MAX, LEASE_MS_MIN, QueueSettings
+
+GROUP = "sqs"
+ACCOUNT = "000000000000"
+"""In addresses and names of resources. Those that clients send may have any other."""
+FIFO_SUFFIX = ".fifo"
+VISIBILITY_S_MAX = LEASE_MS_MAX // 1000
+RETENTION_S_MAX = 14 * 86_400
+RECEIVES_MAX = 1_000
+POLICY_MAX = 8_192
+TAGS_MAX, TAG_KEY_MAX, TAG_VALUE_MAX = 50, 128, 256
+COUNTS = ("ApproximateNumberOfMessages", "ApproximateNumberOfMessagesNotVisible", "ApproximateNumberOfMessagesDelayed")
+OF_GROUP = ("VisibilityTimeout", "MessageRetentionPeriod", "RedrivePolicy")
+
+_NAME = re.compile(r"[A-Za-z0-9_-]{1,80}|[A-Za-z0-9_-]{1,75}\.fifo")
+_NUMBERS = {
+    "VisibilityTimeout": (0, VISIBILITY_S_MAX),
+    "MessageRetentionPeriod": (60, RETENTION_S_MAX),
+    "DelaySeconds": (0, DELAY_S_MAX),
+    "ReceiveMessageWaitTimeSeconds": (0, WAIT_S_MAX),
+    "MaximumMessageSize": (1_024, MESSAGE_BYTES_MAX),
+    "KmsDataKeyReusePeriodSeconds": (60, 86_400),
+}
+_IN_LABEL = {
+    "DelaySeconds": "delay_s",
+    "ReceiveMessageWaitTimeSeconds": "wait_s",
+    "MaximumMessageSize": "message_bytes",
+}
+_OF_FIFO = {
+    "ContentBasedDeduplication": ("false", "true"),
+    "DeduplicationScope": ("queue", "messageGroup"),
+    "FifoThroughputLimit": ("perQueue", "perMessageGroupId"),
+}
+"""Choices, the default first."""
+_NOT_ENCRYPTED = {"KmsMasterKeyId": "", "SqsManagedSseEnabled": "false"}
+NAMES = frozenset(
+    {
+        *COUNTS, *_NUMBERS, *_OF_FIFO, *_NOT_ENCRYPTED, "All", "FifoQueue", "Policy", "RedrivePolicy", "QueueArn",
+        "RedriveAllowPolicy", "CreatedTimestamp", "LastModifiedTimestamp",
+    }
+)  # fmt: skip
+"""What may be asked for."""
+
+
+@frozen
+class Queue:
+    """As the metadata had it at one moment."""
+
+    topic: TopicRecord
+    group: QueueGroupRecord
+    label: Label
+
+    @property
+    def name(self) -> str:
+        return self.topic.name
+
+    @property
+    def is_fifo(self) -> bool:
+        return self.group.settings.ordered_by_key
+
+    @property
+    def visibility_s(self) -> int:
+        return _visibility_s(self.group.settings)
+
+
+def queue_in(image: MetadataImage, name: str) -> Queue | None:
+    topic = image.topics.get(name)
+    group = None if topic is None else find(image, topic.topic_id, GROUP)
+    return None if topic is None or group is None else Queue(topic, group, label_of(topic.settings.sqs_settings))
+
+
+# -- names -------------------------------------------------------------------------------------------------------------
+
+
+def check_name(name: str) -> None:
+    """Raises Refusal."""
+    if not _NAME.fullmatch(name):
+        problem = "Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length"
+        raise Refusal("InvalidParameterValue", problem)
+
+
+def name_in_url(url: str) -> str:
+    """The name by itself will do, too."""
+    return url.rstrip("/").rpartition("/")[2]
+
+
+def name_in_arn(arn: object) -> str:
+    """Empty: it names no queue."""
+    parts = arn.split(":", 6) if isinstance(arn, str) and arn.isascii() else []
+    return parts[5] if len(parts) == 6 and (parts[0], parts[2]) == ("arn", "sqs") else ""
+
+
+# -- attributes --------------------------------------------------------------------------------------------------------
+
+
+def first_settings(*, is_fifo: bool, is_own: bool) -> QueueSettings:
+    """Of a queue without attributes. `is_own`: its topic is made for it; else that keeps its records as before."""
+    return QueueSettings(
+        ordered_by_key=is_fifo, attempts_max=0, late_acks=True, message_ttl_ms=4 * 86_400_000,
+        retention="delete_on_ack" if is_own else "log",
+    )  # fmt: skip
+
+
+def lease_ms_of(visibility_s: int) -> int:
+    """No lease is as short as 0: the shortest stands for it."""
+    return max(LEASE_MS_MIN, visibility_s * 1000)
+
+
+def _visibility_s(settings: QueueSettings) -> int:
+    return 0 if settings.lease_ms == LEASE_MS_MIN else -(-settings.lease_ms // 1000)
+
+
+def told(settings: QueueSettings, label: Label, arn: Callable[[str], str]) -> dict[str, str]:
+    """The attributes that can be set, as a queue has them."""
+    found = {name: str(getattr(label, field)) for name, field in _IN_LABEL.items()}
+    found["VisibilityTimeout"] = str(_visibility_s(settings))
+    found["MessageRetentionPeriod"] = str(-(-settings.message_ttl_ms // 1000) or RETENTION_S_MAX)
+    found["SqsManagedSseEnabled"] = "false"
+    if settings.dead_letter_topic:
+        count = settings.deliveries_max or settings.attempts_max
+        policy = {"deadLetterTargetArn": arn(settings.dead_letter_topic), "maxReceiveCount": count}
+        found["RedrivePolicy"] = json.dumps(policy)
+    if settings.ordered_by_key:
+        found |= {"FifoQueue": "true", **{name: choices[0] for name, choices in _OF_FIFO.items()}}
+    return found | {name: value for name, value in label.texts.items() if name in _OF_FIFO or name not in found}
+
+
+def changed(settings: QueueSettings, label: Label, given: Mapping[str, str]) -> tuple[QueueSettings, Label]:
+    """Both with the attributes `given`. Raises Refusal."""
+    for spelled, value in given.items():
+        name = spelled.strip()
+        if name == "VisibilityTimeout":
+            settings = replace(settings, lease_ms=lease_ms_of(_number(name, value)))
+        elif name == "MessageRetentionPeriod":
+            settings = replace(settings, message_ttl_ms=_number(name, value) * 1000)
+        elif name == "RedrivePolicy":
+            settings = _with_redrive(settings, value)
+        elif name in _IN_LABEL:
+            label = label.model_copy(update={_IN_LABEL[name]: _number(name, value)})
+        else:
+            texts = label.texts | {name: _text(name, value, is_fifo=settings.ordered_by_key)}
+            label = label.model_copy(update={"texts": {name: text for name, text in texts.items() if text}})
+    return settings, label
+
+
+def _bad(name: str, reason: str = "") -> Refusal:
+    return Refusal("InvalidAttributeValue", f"Invalid value for the parameter {name}.{reason and f' Reason: {reason}'}")
+
+
+def unknown(name: str) -> Refusal:
+    return Refusal("InvalidAttributeName", f"Unknown Attribute {shown(name)}.")
+
+
+def _whole(value: object, low: int, high: int) -> int | None:
+    """None: `value` is no number in that range, nor the text of one."""
+    if isinstance(value, str) and re.fullmatch("[0-9]{1,10}", value):
+        value = int(value)
+    return value if type(value) is int and low <= value <= high else None
+
+
+def _number(name: str, value: str) -> int:
+    if (found := _whole(value, *_NUMBERS[name])) is None:
+        raise _bad(name)
+    return found
+
+
+def _text(name: str, value: str, *, is_fifo: bool) -> str:
+    """What the label keeps of another attribute; empty: nothing."""
+    word = value.lower() if value.lower() in ("true", "false") else value
+    if name == "FifoQueue":
+        if word != str(is_fifo).lower():
+            raise _bad(name, "It is true or false, and cannot be changed.")
+        return ""
+    if name in _OF_FIFO and (is_fifo or word == _OF_FIFO[name][0]):
+        if word not in _OF_FIFO[name]:
+            raise _bad(name)
+        return "" if word == _OF_FIFO[name][0] else word
+    if name in _NOT_ENCRYPTED:
+        if word != _NOT_ENCRYPTED[name]:
+            raise _bad(name, "raftmq does not encrypt what it stores: put its data on encrypted disks.")
+        return ""
+    if name == "KmsDataKeyReusePeriodSeconds":
+        return str(_number(name, value))
+    if name not in ("Policy", "RedriveAllowPolicy"):
+        raise unknown(name)
+    if value:
+        _check_policy(name, value)
+    return value
+
+
+def _check_policy(name: str, value: str) -> None:
+    policy = json_object(value) if len(value) <= POLICY_MAX else None
+    if policy is None:
+        raise _bad(name, f"It is a JSON object of at most {POLICY_MAX} characters.")
+    if name == "Policy":
+        statements = policy.get("Statement", [])
+        for statement in statements if isinstance(statements, list) else [statements]:
+            if not isinstance(statement, dict) or statement.get("Effect") != "Allow":
+                raise _bad(name, "A policy has no effect here, so it cannot deny anything: see 'raftmq acl'.")
+        return
+    permission, sources = policy.get("redrivePermission"), policy.get("sourceQueueArns") or []
+    is_listed = isinstance(sources, list) and all(map(name_in_arn, sources))
+    if (
+        permission not in ("allowAll", "denyAll", "byQueue")
+        or not is_listed
+        or bool(sources) != (permission == "byQueue")
+    ):
+        raise _bad(name, "redrivePermission is allowAll, denyAll, or byQueue with sourceQueueArns.")
+
+
+def _with_redrive(settings: QueueSettings, value: str) -> QueueSettings:
+    policy = json_object(value or "{}")
+    if policy is None:
+        raise invalid("RedrivePolicy", value, "Redrive policy is not a valid JSON map.")
+    target, count = (
+        name_in_arn(policy.get("deadLetterTargetArn")),
+        _whole(policy.get("maxReceiveCount"), 1, RECEIVES_MAX),
+    )
+    if policy and not (target and count):
+        reason = f"It needs a queue's ARN as deadLetterTargetArn, and a maxReceiveCount of 1 to {RECEIVES_MAX}."
+        raise invalid("RedrivePolicy", value, reason)
+    if not policy and not settings.dead_letter_topic:
+        return settings
+    return replace(
+        settings, dead_letter_topic=target, dead_letter_remove=bool(target), deliveries_max=count or 0, attempts_max=0
+    )
+
+
+def takes_dead_letters(target: Queue, source: str) -> bool:
+    """By the RedriveAllowPolicy of `target`."""
+    policy: dict[str, Any] = json_object(target.label.texts.get("RedriveAllowPolicy", "")) or {}
+    sources = policy.get("sourceQueueArns")
+    if isinstance(sources, list) and sources:
+        return source in map(name_in_arn, sources)
+    return policy.get("redrivePermission") != "denyAll"
+
+
+def with_tags(label: Label, tags: Mapping[str, str], queue: str) -> Label:
+    """With exactly these. Raises Refusal."""
+    if len(tags) > TAGS_MAX:
+        raise Refusal("InvalidParameterValue", f"Too many tags added for queue {queue}.")
+    if not all(1 <= len(key) <= TAG_KEY_MAX for key in tags):
+        raise bad_tag_keys()
+    if any(len(value) > TAG_VALUE_MAX for value in tags.values()):
+        raise Refusal("InvalidParameterValue", f"Tag values must be at most {TAG_VALUE_MAX} characters in length.")
+    return label.model_copy(update={"tags": dict(tags)})
+
+
+def bad_tag_keys() -> Refusal:
+    return Refusal("InvalidParameterValue", f"Tag keys must be between 1 and {TAG_KEY_MAX} characters in length.")

@@ -1,0 +1,45 @@
+"""The operations of SQS, by name. Each takes and returns a dict in the shape of the JSON protocol, and raises Refusal
+or RaftmqError."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+
+from raftmq.protocols.sqs import moves, queues, receiving, sending
+from raftmq.protocols.sqs.call import Call
+from raftmq.protocols.sqs.errors import Refusal
+from raftmq.protocols.sqs.fields import Json
+
+Operation = Callable[[Call, Json], Awaitable[Json]]
+
+
+async def _no_permissions(_call: Call, _ask: Json) -> Json:
+    problem = "AddPermission and RemovePermission are not offered: 'raftmq acl' says who may do what with a queue."
+    raise Refusal("UnsupportedOperation", problem)
+
+
+OPERATIONS: Mapping[str, Operation] = {
+    "CreateQueue": queues.create_queue,
+    "DeleteQueue": queues.delete_queue,
+    "PurgeQueue": queues.purge_queue,
+    "GetQueueUrl": queues.get_queue_url,
+    "ListQueues": queues.list_queues,
+    "ListDeadLetterSourceQueues": queues.list_dead_letter_source_queues,
+    "GetQueueAttributes": queues.get_queue_attributes,
+    "SetQueueAttributes": queues.set_queue_attributes,
+    "ListQueueTags": queues.list_queue_tags,
+    "TagQueue": queues.tag_queue,
+    "UntagQueue": queues.untag_queue,
+    "SendMessage": sending.send_message,
+    "SendMessageBatch": sending.send_message_batch,
+    "ReceiveMessage": receiving.receive_message,
+    "DeleteMessage": receiving.delete_message,
+    "DeleteMessageBatch": receiving.delete_message_batch,
+    "ChangeMessageVisibility": receiving.change_message_visibility,
+    "ChangeMessageVisibilityBatch": receiving.change_message_visibility_batch,
+    "StartMessageMoveTask": moves.start_message_move_task,
+    "ListMessageMoveTasks": moves.list_message_move_tasks,
+    "CancelMessageMoveTask": moves.cancel_message_move_task,
+    "AddPermission": _no_permissions,
+    "RemovePermission": _no_permissions,
+}

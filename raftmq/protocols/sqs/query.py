@@ -1,0 +1,202 @@
+"""The query protocol, which all SDKs speak to SNS and older ones to SQS: a form comes in, XML goes out. Pure.
+
+    Action=TagQueue&Tag.1.Key=team&Tag.1.Value=socks    <->    {"Tags": {"team": "socks"}}
+
+Operations know only the shape of the JSON protocol; the tables here say where the two differ.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any
+from urllib.parse import unquote_to_bytes
+
+from raftmq.common.frozen import frozen
+from raftmq.protocols.sqs.errors import Refusal, shown
+from raftmq.protocols.sqs.fields import FORBIDDEN, Json
+
+CONTENT_TYPE = "text/xml; charset=utf-8"
+PARAMETERS_MAX = 2_000
+DEPTH_MAX = 10
+"""Parts of a parameter's name."""
+
+_ENTRIES = ("SendMessageBatch", "DeleteMessageBatch", "ChangeMessageVisibilityBatch")
+_OF_TEXTS = ("AttributeName", "MessageAttributeName", "MessageSystemAttributeName", "TagKey")
+_LISTS = {
+    **{name: f"{one}s" for one in _OF_TEXTS for name in (one, f"{one}s")},
+    **dict.fromkeys(("Entries", "PublishBatchRequestEntries", *(f"{one}RequestEntry" for one in _ENTRIES)), "Entries"),
+}  # fmt: skip
+_MAPS = {
+    name: f"{one}s"
+    for one in ("Attribute", "MessageAttribute", "MessageSystemAttribute", "Tag")
+    for name in (one, f"{one}s")
+}
+"""As `_LISTS`: by their names in a form, what they are called in JSON."""
+_NUMBERS = frozenset(
+    {
+        "DelaySeconds", "MaxNumberOfMessages", "MaxNumberOfMessagesPerSecond", "MaxResults", "VisibilityTimeout",
+        "WaitTimeSeconds",
+    }
+)  # fmt: skip
+_ELEMENTS = {
+    "Messages": "Message", "QueueUrls": "QueueUrl", "queueUrls": "QueueUrl", "Successful": "{}ResultEntry",
+    "Results": "{}ResultEntry", "Failed": "BatchResultErrorEntry",
+}  # fmt: skip
+"""What SQS calls each element of a list in an answer, with the operation's name in the braces."""
+_PAIRS = {
+    "Attributes": ("Attribute", "Name"),
+    "MessageAttributes": ("MessageAttribute", "Name"),
+    "Tags": ("Tag", "Key"),
+}
+"""What SQS calls each entry of a map in an answer, and its key."""
+_NUMBER = re.compile(r"-?[0-9]{1,18}")
+_POSITION = re.compile(r"[0-9]{1,9}")
+
+
+@frozen
+class Service:
+    version: str
+    """The parameter `Version` of its requests."""
+    namespace: str
+
+
+SQS = Service("2012-11-05", "http://queue.amazonaws.com/doc/2012-11-05/")
+SNS = Service("2010-03-31", "http://sns.amazonaws.com/doc/2010-03-31/")
+
+
+# -- requests ----------------------------------------------------------------------------------------------------------
+
+
+def pairs(form: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Names and values. Signatures are checked by this same reading, so what is signed is what is done."""
+    for parameter in filter(None, form.replace(b"+", b" ").split(b"&", PARAMETERS_MAX)):
+        if b"&" in parameter:
+            raise _malformed(f"It has more than {PARAMETERS_MAX} parameters.")
+        name, _, value = parameter.partition(b"=")
+        yield unquote_to_bytes(name), unquote_to_bytes(value)
+
+
+def read(*forms: bytes) -> Json:
+    """The parameters of an address and of a body, with `Action` and `Version`. Raises Refusal."""
+    tree: Json = {}
+    for name, value in (pair for form in forms for pair in pairs(form)):
+        try:
+            _put(tree, name.decode(), value.decode())
+        except UnicodeDecodeError:
+            raise _malformed("It is not in UTF-8.") from None
+    ask: Json = _shaped(tree)
+    if ask.get("Action") == "CreateQueue" and "Tags" in ask:
+        ask["tags"] = ask.pop("Tags")
+    return ask
+
+
+def _put(tree: Json, name: str, value: str) -> None:
+    *way, last = name.split(".", DEPTH_MAX - 1)
+    for part in way:
+        tree = tree.setdefault(part, {})
+        if not isinstance(tree, dict):
+            break
+    if not isinstance(tree, dict) or last in tree:
+        raise _malformed(f"It has the parameter {shown(name)} twice.")
+    tree[last] = value
+
+
+def _shaped(tree: Json | str) -> Any:
+    if isinstance(tree, str):
+        return tree
+    found: Json = {}
+    for name, value in tree.items():
+        if name in _LISTS:
+            found.setdefault(_LISTS[name], []).extend(map(_shaped, _elements(name, value)))
+            if name == "AttributeName" and isinstance(value, str):
+                found[name] = value  # no list to SNS
+        elif name in _MAPS:
+            found.setdefault(_MAPS[name], {}).update(_entry(name, element) for element in _elements(name, value))
+        else:
+            is_number = name in _NUMBERS and isinstance(value, str) and _NUMBER.fullmatch(value)
+            found[name] = int(value) if is_number else _shaped(value)
+    return found
+
+
+def _elements(name: str, tree: Json | str) -> list[Json | str]:
+    """SQS numbers them as "Name.1", SNS as "Name.member.1" or "Name.entry.1"; a single one may lack its number."""
+    if isinstance(tree, dict) and list(tree) in (["member"], ["entry"]):
+        (tree,) = tree.values()
+    if isinstance(tree, str):
+        return [tree] if tree else []
+    numbered = sorted((int(position), position) for position in tree if _POSITION.fullmatch(position))
+    if numbered and len(numbered) < len(tree):
+        raise _malformed(f"Some parts of {name} have a number, and some have none.")
+    return [tree[position] for _, position in numbered] or [tree]
+
+
+def _entry(name: str, element: Json | str) -> tuple[str, Any]:
+    if isinstance(element, dict):
+        key = element.get("Name", element.get("Key", element.get("key")))
+        if isinstance(key, str):
+            return key, _shaped(element.get("Value") or element.get("value", ""))
+    raise _malformed(f"An entry of {name} has no name.")
+
+
+def _malformed(problem: str) -> Refusal:
+    return Refusal("MalformedQueryString", f"The request's form cannot be read. {problem}")
+
+
+# -- answers -----------------------------------------------------------------------------------------------------------
+
+
+def answer(service: Service, action: str, result: Json, request_id: str) -> bytes:
+    content = _of_sns(result) if service is SNS else _of_sqs(action, result)
+    metadata = _element("ResponseMetadata", _element("RequestId", request_id))
+    return _document(service, f"{action}Response", _element(f"{action}Result", content) + metadata)
+
+
+def error(service: Service, refusal: Refusal, request_id: str) -> bytes:
+    code = refusal.name if service is SNS else refusal.code
+    told = {"Type": "Sender" if refusal.status < 500 else "Receiver", "Code": code, "Message": refusal.text}
+    return _document(service, "ErrorResponse", _of_sns({"Error": told, "RequestId": request_id}))
+
+
+def _document(service: Service, name: str, content: str) -> bytes:
+    return f'<?xml version="1.0" encoding="UTF-8"?><{name} xmlns="{service.namespace}">{content}</{name}>'.encode()
+
+
+def _of_sqs(action: str, value: Any) -> str:
+    """Elements of lists and entries of maps stand side by side, with nothing around them."""
+    if not isinstance(value, Mapping):
+        return _text(value)
+    parts: list[str] = []
+    for name, inner in value.items():
+        if name in _PAIRS:
+            entry, key = _PAIRS[name]
+            parts += (_element(entry, _of_sqs(action, {key: one, "Value": inner[one]})) for one in inner)
+        elif name in _ELEMENTS:
+            parts += (_element(_ELEMENTS[name].format(action), _of_sqs(action, one)) for one in inner)
+        else:
+            parts.append(_element(name, _of_sqs(action, inner)))
+    return "".join(parts)
+
+
+def _of_sns(value: Any, name: str = "") -> str:
+    if isinstance(value, list):
+        return "".join(_element("member", _of_sns(one)) for one in value)
+    if name == "Attributes":
+        return "".join(_element("entry", _of_sns({"key": key, "value": one})) for key, one in value.items())
+    if isinstance(value, Mapping):
+        return "".join(_element(field, _of_sns(one, field)) for field, one in value.items())
+    return _text(value)
+
+
+def _element(name: str, content: str) -> str:
+    """`name`: one of ours, never a user's."""
+    return f"<{name}>{content}</{name}>"
+
+
+def _text(value: object) -> str:
+    """A parser would make a line feed of a bare carriage return. What XML cannot carry at all is replaced: only errors
+    repeat such characters."""
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    text = FORBIDDEN.sub("\N{REPLACEMENT CHARACTER}", str(value))
+    return text.replace("&", "&amp;").replace("<", "&lt;").replace(">", "&gt;").replace("\r", "&#xD;")

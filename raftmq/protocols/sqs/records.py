@@ -1,0 +1,262 @@
+"""Messages as records of a topic, and records as messages. Pure.
+
+    value               the body
+    key                 MessageGroupId
+    headers "sqs:..."   what SQS knows of a message besides. No attribute can have such a name
+    other headers       the attributes, each under its name with its bare value: as other protocols' readers expect them
+
+Anybody who may write to a topic may write any header, so whatever a record holds makes a message.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import os
+import re
+from collections.abc import Mapping, Sequence
+from hashlib import blake2b, md5
+
+from raftmq.core.records.batch import HEADER_VALUE_BYTES_MAX
+from raftmq.node.broker.queues.letter_copies import PREFIX
+from raftmq.protocols.sqs import fields
+from raftmq.protocols.sqs.errors import Refusal, missing, shown
+from raftmq.protocols.sqs.fields import FORBIDDEN, Json
+from raftmq.v1 import types_pb2
+
+ID, ORIGIN = "sqs:id", "sqs:origin"
+"""A record has its MessageId, or else the name of the log from which that follows: see ``message_id``."""
+TYPES = "sqs:types"
+"""JSON: the DataType of the attributes that are no plain texts in a single header."""
+SENDER, DEDUPLICATION_ID, TRACE = "sqs:sender", "sqs:deduplication-id", "sqs:trace"
+SOURCE = PREFIX + "topic"
+ENCODING = "raftmq-body-encoding"
+"""The attribute of a message whose record's value is no text that SQS could carry: its body is that in base64."""
+ATTRIBUTES_MAX = 10
+TRACE_MAX = 4_096
+
+Attributes = dict[str, tuple[str, bytes]]
+"""By name: DataType and value."""
+
+_NAME = re.compile(r"[A-Za-z0-9_.-]{1,256}")
+_RESERVED = re.compile(rf"(?i:aws\.|amazon\.)|{PREFIX}|\.|.*\.\.|.*\.$")
+_TYPE = re.compile(r"(String|Number|Binary)(\.[\x20-\x7e]{1,249})?")
+_NUMBER = re.compile(r"[+-]?([0-9]{1,200}(\.[0-9]{0,200})?|\.[0-9]{1,200})([eE][+-]?[0-9]{1,3})?")
+_OF_AMQP = "amqp"
+"""The header in which the AMQP port keeps what other headers say again."""
+_PLACE = (PREFIX + "partition", PREFIX + "offset")
+
+
+# -- what is sent ------------------------------------------------------------------------------------------------------
+
+
+def body_of(ask: Json) -> bytes:
+    """Raises Refusal."""
+    body = ask.get("MessageBody")
+    if not body or not isinstance(body, str):
+        raise missing("MessageBody")
+    if FORBIDDEN.search(body):
+        raise Refusal("InvalidMessageContents", "The message contains characters outside the allowed set.")
+    return body.encode()
+
+
+def attributes_of(ask: Json) -> Attributes:
+    """Raises Refusal."""
+    given = fields.mapping(ask, "MessageAttributes")
+    if len(given) > ATTRIBUTES_MAX:
+        raise _bad(f"Number of message attributes [{len(given)}] exceeds the allowed maximum [{ATTRIBUTES_MAX}].")
+    for name in given:
+        if not _NAME.fullmatch(name):
+            raise _bad(
+                f"The message attribute name '{shown(name)}' is invalid. Attribute name can contain A-Z, a-z, 0-9, "
+                "underscore (_), hyphen (-), and period (.) characters."
+            )
+        if _RESERVED.match(name):
+            raise _bad(f"The message attribute name '{name}' is reserved, or has a period where none may be.")
+    return {name: _attribute(name, fields.mapping(given, name)) for name in given}
+
+
+def trace_of(ask: Json) -> Attributes:
+    """The system attributes, of which there is one. Raises Refusal."""
+    given = fields.mapping(ask, "MessageSystemAttributes")
+    found = {name: _attribute(name, fields.mapping(given, name)) for name in given}
+    if any(
+        name != "AWSTraceHeader" or kind != "String" or len(value) > TRACE_MAX for name, (kind, value) in found.items()
+    ):
+        raise _bad(f"The only message system attribute is AWSTraceHeader, a String of at most {TRACE_MAX} bytes.")
+    return found
+
+
+def _attribute(name: str, given: Json) -> tuple[str, bytes]:
+    kind, about = fields.text(given, "DataType"), f"The message attribute '{shown(name)}'"
+    if not _TYPE.fullmatch(kind):
+        raise _bad(
+            f"{about} has an invalid message attribute type, the set of supported type prefixes is Binary, Number, and "
+            "String."
+        )
+    if kind[0] == "B":
+        try:
+            value = base64.b64decode(fields.text(given, "BinaryValue"), validate=True)
+        except ValueError:
+            raise _bad(f"{about} has a value that is not in base64.") from None
+    else:
+        text = fields.text(given, "StringValue")
+        if kind[0] == "N" and not _NUMBER.fullmatch(text):
+            raise _bad(f"{about} has a value that is no number.")
+        value = text.encode()
+    if not value:
+        raise _bad(f"{about} must contain a non-empty value of type '{kind.partition('.')[0]}'.")
+    return kind, value
+
+
+def _bad(problem: str) -> Refusal:
+    return Refusal("InvalidParameterValue", problem)
+
+
+def size_of(attributes: Attributes) -> int:
+    """What they add to the size of a message."""
+    return sum(len(name) + len(kind) + len(value) for name, (kind, value) in attributes.items())
+
+
+def add_attributes(record: types_pb2.Record, attributes: Attributes) -> None:
+    """A value that is longer than a header may be takes several of one name."""
+    types = {}
+    for name, (kind, value) in attributes.items():
+        if kind != "String" or len(value) > HEADER_VALUE_BYTES_MAX or name == _OF_AMQP:
+            types[name] = kind
+        for start in range(0, len(value), HEADER_VALUE_BYTES_MAX):
+            record.headers.add(name=name, value=value[start : start + HEADER_VALUE_BYTES_MAX])
+    if types:
+        record.headers.add(name=TYPES, value=json.dumps(types, separators=(",", ":")).encode())
+
+
+# -- what both sides compute -------------------------------------------------------------------------------------------
+
+
+def digest(data: bytes) -> str:
+    return md5(data, usedforsecurity=False).hexdigest()
+
+
+def attributes_digest(attributes: Attributes) -> str:
+    """As SDKs compute it to compare: in the order of the names, each part behind its length."""
+    parts = []
+    for name, (kind, value) in sorted(attributes.items()):
+        parts += [_sized(name.encode()), _sized(kind.encode()), b"\2" if kind[0] == "B" else b"\1", _sized(value)]
+    return digest(b"".join(parts))
+
+
+def _sized(data: bytes) -> bytes:
+    return len(data).to_bytes(4, "big") + data
+
+
+def as_uuid(digits: str) -> str:
+    """32 hexadecimal digits that look random, as a UUID of version 4."""
+    return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-a{digits[17:20]}-{digits[20:32]}"
+
+
+def new_id() -> str:
+    """Of a message, a request or a task. The one thing here that is random."""
+    return as_uuid(os.urandom(16).hex())
+
+
+def origin_of(cluster_id: str, topic_id: int) -> bytes:
+    """Names a topic among all that there ever are."""
+    return blake2b(f"{cluster_id}/{topic_id}".encode(), digest_size=8).hexdigest().encode()
+
+
+def id_at(origin: bytes, partition: int, offset: int) -> str:
+    """The MessageId of a record that has none. A FIFO queue's are so: a sender who repeats a message is told the id of
+    the first one, of which only the place is remembered."""
+    return _id_at(origin, b"%d" % partition, b"%d" % offset)
+
+
+def _id_at(*place: bytes) -> str:
+    return as_uuid(blake2b(b"/".join(place), digest_size=16).hexdigest())
+
+
+# -- what is received --------------------------------------------------------------------------------------------------
+
+
+def text_of(value: bytes | None) -> str | None:
+    """None: `value` is no text that SQS could carry."""
+    try:
+        text = None if value is None else value.decode()
+    except UnicodeDecodeError:
+        return None
+    return None if text is None or FORBIDDEN.search(text) else text
+
+
+def message_id(
+    record: types_pb2.Record, headers: Mapping[str, bytes], origin: bytes, partition: int, offset: int
+) -> str:
+    """Of the record at this place of the topic `origin`. A dead letter keeps the one that it had in its first queue."""
+    if known := text_of(headers.get(ID)):
+        return known
+    first = headers.get(ORIGIN, origin)
+    if first != origin and SOURCE in headers:
+        earliest = {header.name: header.value for header in reversed(record.headers)}
+        return _id_at(first, *(earliest.get(name, b"") for name in _PLACE))
+    return id_at(origin, partition, offset)
+
+
+def attributes_in(record: types_pb2.Record, headers: Mapping[str, bytes]) -> Attributes:
+    """Headers of other protocols' writers are Strings, or Binary. Those that could be no attribute are left out."""
+    types = (fields.json_object(headers[TYPES]) or {}) if TYPES in headers else {}
+    found: Attributes = {}
+    for name, value in headers.items():
+        if not value or not _NAME.fullmatch(name) or name.startswith(PREFIX):
+            continue
+        kind = types.get(name)
+        if not isinstance(kind, str) or not _TYPE.fullmatch(kind):
+            if name == _OF_AMQP:
+                continue
+            kind = "String"
+        elif len(headers) < len(record.headers):
+            value = b"".join(header.value for header in record.headers if header.name == name)
+        found[name] = (kind if kind[0] == "B" or text_of(value) else "Binary", value)
+    return found
+
+
+class Selection:
+    """Of attributes, by the MessageAttributeNames of a request: "All", names, and beginnings with ".*" behind them."""
+
+    def __init__(self, asked: Sequence[str]) -> None:
+        self._names = frozenset(asked)
+        self._beginnings = tuple(
+            "" if name == "All" else name[:-1].removesuffix(".") for name in asked if name == "All" or name[-1:] == "*"
+        )
+
+    def __bool__(self) -> bool:
+        return bool(self._names)
+
+    def of(self, attributes: Attributes) -> Attributes:
+        return {
+            name: one for name, one in attributes.items() if name in self._names or name.startswith(self._beginnings)
+        }
+
+
+def attributes_told(attributes: Attributes) -> Json:
+    return {
+        name: {"DataType": kind, "BinaryValue": base64.b64encode(value).decode()}
+        if kind[0] == "B"
+        else {"DataType": kind, "StringValue": value.decode()}
+        for name, (kind, value) in attributes.items()
+    }
+
+
+def moved(record: types_pb2.Record, known_by: str) -> types_pb2.Record:
+    """A dead letter as a new message again, with the MessageId `known_by`."""
+    copy = types_pb2.Record(
+        key=record.key if record.HasField("key") else None,
+        value=record.value if record.HasField("value") else None,
+        headers=[one for one in record.headers if one.name not in (ID, ORIGIN) and not one.name.startswith(PREFIX)],
+        timestamp_ms=record.timestamp_ms,
+        priority=record.priority,
+    )
+    copy.headers.add(name=ID, value=known_by.encode())
+    return copy
+
+
+def sequence_number(offset: int) -> str:
+    """Of one length, so that they can be compared as texts, too."""
+    return f"{offset:020}"

@@ -1,0 +1,162 @@
+"""Signature version 4, in the header Authorization or in a presigned address: what a request claims, and whether a
+secret has signed it. Pure.
+
+    signature = HMAC(key of the secret for a day, region and service; time, scope and SHA-256 of the canonical request)
+
+The canonical request has method, path, parameters, the headers that the client names, and the hash of the body. That
+hash is always computed here, whatever a header says of it. The host, and the header that names the operation, must be
+among those named. So nothing that decides what a request does can be changed by who lacks the secret.
+"""
+
+from __future__ import annotations
+
+import hmac
+import re
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
+from hashlib import sha256
+from urllib.parse import quote
+
+from raftmq.common.frozen import frozen
+from raftmq.protocols.sqs.errors import Refusal
+from raftmq.protocols.sqs.query import pairs
+
+ALGORITHM = "AWS4-HMAC-SHA256"
+SKEW_S = 900
+PRESIGNED_S_MAX = 7 * 86_400
+KEYS_KEPT = 1_024
+
+_CREDENTIAL = re.compile(r"([^/]{1,128})/(([0-9]{8})/[A-Za-z0-9_-]{0,64}/([a-z0-9-]{1,64})/aws4_request)")
+_SIGNATURE = re.compile(r"[0-9a-f]{64}")
+_TIME = re.compile(r"[0-9]{8}T[0-9]{6}Z")
+_SECONDS = re.compile(r"[0-9]{1,6}")
+_IN_ADDRESS = b"X-Amz-Signature"
+
+
+@frozen
+class Head:
+    """A request without its body."""
+
+    method: str
+    path: bytes
+    """As it was sent, and so is `query`."""
+    query: bytes
+    headers: Mapping[str, Sequence[str]]
+    """By their names in lower case."""
+
+    def header(self, name: str) -> str:
+        return ",".join(" ".join(value.split()) for value in self.headers.get(name, ()))
+
+
+@frozen
+class Claim:
+    """What a request says of its signature."""
+
+    key_id: str
+    scope: str
+    """Day, region and service."""
+    time: str
+    signed_headers: str
+    signature: str
+    is_presigned: bool
+
+
+def claim_of(head: Head, now_s: float) -> Claim | None:
+    """None: the request is not signed. `now_s`: seconds since 1970. Raises Refusal."""
+    given = {name.decode(errors="replace"): value.decode(errors="replace") for name, value in pairs(head.query)}
+    if authorization := head.header("authorization"):
+        algorithm, _, rest = authorization.partition(" ")
+        parts = dict(part.strip().partition("=")[::2] for part in rest.split(","))
+        parts |= {"Algorithm": algorithm, "Date": head.header("x-amz-date") or _from_http(head.header("date"))}
+        valid_s = SKEW_S
+    elif _IN_ADDRESS.decode() in given:
+        parts = {name.removeprefix("X-Amz-"): value for name, value in given.items() if name.startswith("X-Amz-")}
+        if not _SECONDS.fullmatch(seconds := parts.get("Expires", "")) or (valid_s := int(seconds)) > PRESIGNED_S_MAX:
+            raise _incomplete(f"X-Amz-Expires must be a number of seconds, at most {PRESIGNED_S_MAX}.")
+    else:
+        return None
+    credential = _CREDENTIAL.fullmatch(parts.get("Credential", ""))
+    time, names, signature = (parts.get(name, "") for name in ("Date", "SignedHeaders", "Signature"))
+    if parts.get("Algorithm") != ALGORITHM or credential is None or not _SIGNATURE.fullmatch(signature):
+        raise _incomplete(f"A signature has the algorithm {ALGORITHM}, a Credential, SignedHeaders and a Signature.")
+    _check_time(time, valid_s, now_s)
+    if credential[3] != time[:8] or credential[4] not in ("sqs", "sns"):
+        raise mismatch("The Credential must be scoped to the day of the request, and to the service sqs or sns.")
+    if len(signed := set(names.split(";"))) <= names.count(";"):
+        raise _incomplete("SignedHeaders names each header once.")  # else a short request takes long to check
+    for name in ("host", "x-amz-target"):
+        if (name == "host" or name in head.headers) and name not in signed:
+            raise _incomplete(f"The header {name} must be signed.")
+    if head.header("x-amz-content-sha256").startswith(("UNSIGNED", "STREAMING")):
+        raise _incomplete("The body must be signed, as a whole.")
+    return Claim(credential[1], credential[2], time, names, signature, is_presigned=not authorization)
+
+
+def _from_http(date: str) -> str:
+    try:
+        return f"{parsedate_to_datetime(date):%Y%m%dT%H%M%SZ}"
+    except (ValueError, OverflowError):
+        return ""
+
+
+def _check_time(time: str, valid_s: int, now_s: float) -> None:
+    signed_s = None
+    with suppress(ValueError):
+        signed_s = datetime.fromisoformat(time).timestamp() if _TIME.fullmatch(time) else None
+    if signed_s is None:
+        raise _incomplete("A signed request has an X-Amz-Date such as 20260131T235959Z.")
+    if not signed_s - SKEW_S <= now_s <= signed_s + valid_s:
+        now = f"{datetime.fromtimestamp(now_s, UTC):%Y%m%dT%H%M%SZ}"
+        raise Refusal("RequestExpired", f"A signature of {time} does not hold at {now}: look at both clocks.")
+
+
+def _incomplete(problem: str) -> Refusal:
+    return Refusal("IncompleteSignature", problem)
+
+
+def mismatch(problem: str) -> Refusal:
+    return Refusal("SignatureDoesNotMatch", problem, 403)
+
+
+def string_to_sign(head: Head, claim: Claim, body: bytes) -> bytes:
+    parameters = sorted(
+        (quote(name, safe=""), quote(value, safe=""))
+        for name, value in pairs(head.query)
+        if name != _IN_ADDRESS or not claim.is_presigned
+    )
+    canonical = (
+        head.method,
+        quote(head.path or b"/"),
+        "&".join(map("=".join, parameters)),
+        *(f"{name}:{head.header(name)}" for name in claim.signed_headers.split(";")),
+        "",
+        claim.signed_headers,
+        sha256(body).hexdigest(),
+    )
+    digest = sha256("\n".join(canonical).encode(errors="surrogateescape")).hexdigest()
+    return f"{ALGORITHM}\n{claim.time}\n{claim.scope}\n{digest}".encode()
+
+
+class SigningKeys:
+    """Remembers the keys that have signed something lately: to derive one takes four times what using it does."""
+
+    def __init__(self) -> None:
+        self.kept: OrderedDict[tuple[str, str], bytes] = OrderedDict()
+
+    def has_signed(self, secret: str, claim: Claim, text: bytes) -> bool:
+        """Whether the signature of `claim` is that of `text` by `secret`. The time that it takes does not tell how much
+        of it was right."""
+        key = self.kept.get((secret, claim.scope))
+        if key is None:
+            key = f"AWS4{secret}".encode()
+            for part in claim.scope.split("/"):
+                key = hmac.digest(key, part.encode(), "sha256")
+        if not hmac.compare_digest(hmac.digest(key, text, "sha256").hex(), claim.signature):
+            return False
+        self.kept[secret, claim.scope] = key
+        if len(self.kept) > KEYS_KEPT:
+            self.kept.popitem(last=False)
+        return True

@@ -1,0 +1,292 @@
+"""Filter policies: which messages a subscription gets, by their attributes or by their body. Pure.
+
+    {"kind": ["sock", {"prefix": "shoe"}], "price": [{"numeric": [">", 0, "<=", 100]}]}
+
+All keys must fit, each by one of its conditions; of a list in the message one element is enough. ``$or`` has policies
+of which one must fit. A policy is checked and compiled once. It has at most `COMBINATIONS_MAX` conditions, none of
+which backtracks, so a message costs at most so many passes over it.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+import json
+import operator
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from raftmq.common.frozen import frozen
+
+KEYS_MAX = 5
+COMBINATIONS_MAX = 150
+"""The product, over all keys, of their conditions and their depth; the branches of ``$or`` add up."""
+NUMBER_MAX = 10**9
+DIGITS = 5
+"""Numbers are compared to so many places behind the point."""
+STARS_MAX = 3
+PATTERNS_MAX = 10
+"""In one anything-but, which counts as one condition."""
+DEPTH_MAX = 32
+OR = "$or"
+
+Test = Callable[[Any], bool]
+"""Of one value: a text, a number, true, false or null."""
+_COMPARISONS = {"=": operator.eq, "<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
+
+
+class BadPolicy(ValueError):
+    """The text says what is wrong with it."""
+
+
+@frozen
+class _Leaf:
+    tests: tuple[Test, ...]
+    if_present: bool
+    if_absent: bool
+
+    def fits(self, values: Sequence[Any]) -> bool:
+        plain = [value for value in values if not isinstance(value, dict)]
+        if not plain:
+            return self.if_absent
+        return self.if_present or any(test(value) for test in self.tests for value in plain)
+
+
+@frozen
+class Policy:
+    keys: tuple[tuple[str, _Leaf | Policy], ...]
+    branches: tuple[Policy, ...]
+    combinations: int
+    leaves: int
+    """Keys with conditions, on the way through ``$or`` that has most."""
+
+    def accepts(self, document: Any) -> bool:
+        """`document`: a body as JSON, or what `of_attributes` gives. It must be an object, and not empty."""
+        return isinstance(document, dict) and bool(document) and self.fits([document])
+
+    def fits(self, values: Sequence[Any]) -> bool:
+        return any(map(self._fits_object, [value for value in values if isinstance(value, dict)] or [{}]))
+
+    def _fits_object(self, document: Mapping[str, Any]) -> bool:
+        if not all(below.fits(_flat(document[key]) if key in document else ()) for key, below in self.keys):
+            return False
+        return not self.branches or any(branch._fits_object(document) for branch in self.branches)
+
+
+def _flat(value: Any) -> list[Any]:
+    """`value`, or the elements of a list, and of lists in it."""
+    found, waiting = [], [value]
+    while waiting:
+        if isinstance(one := waiting.pop(), list):
+            waiting += one
+        else:
+            found.append(one)
+    return found
+
+
+def of_attributes(attributes: Mapping[str, Mapping[str, str]]) -> dict[str, Any]:
+    """What filters see of a message's attributes, which have been checked. They do not see binary ones."""
+    document: dict[str, Any] = {}
+    for name, attribute in attributes.items():
+        kind, text = attribute["DataType"], attribute.get("StringValue", "")
+        if kind.startswith("Number"):
+            document[name] = float(text)
+        elif kind.startswith("String"):
+            listed = of_body(text) if kind == "String.Array" else None
+            document[name] = text if listed is None else listed
+    return document
+
+
+def of_body(text: str) -> Any:
+    """None: it is no JSON."""
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):
+        return None
+
+
+# -- reading a policy --------------------------------------------------------------------------------------------------
+
+
+def compiled(text: str, *, may_nest: bool) -> Policy | None:
+    """None: an empty policy, which lets everything through. `may_nest`: it is about bodies. Raises BadPolicy."""
+    document = of_body(text) if text else {}
+    if not isinstance(document, dict):
+        raise BadPolicy("it is no JSON object")
+    if not document:
+        return None
+    policy = _policy(document, 1, DEPTH_MAX, may_nest)
+    if policy.leaves > KEYS_MAX:
+        raise BadPolicy(f"it has {policy.leaves} keys, at most {KEYS_MAX}")
+    return policy
+
+
+def _policy(document: Any, level: int, room: int, may_nest: bool) -> Policy:
+    """`level`: of its keys in a message, from 1. `room`: how much deeper the policy may go."""
+    if not isinstance(document, dict) or not document:
+        raise BadPolicy("an object with at least one key is expected")
+    if not room:
+        raise BadPolicy(f"it is nested more than {DEPTH_MAX} deep")
+    keys: list[tuple[str, _Leaf | Policy]] = []
+    branches: tuple[Policy, ...] = ()
+    combinations, leaves = 1, 0
+    for key, value in document.items():
+        if key == OR and isinstance(value, list):
+            if len(value) < 2:
+                raise BadPolicy(f"{OR} has at least two objects")
+            branches = tuple(_policy(branch, level, room - 1, may_nest) for branch in value)
+            combinations *= sum(branch.combinations for branch in branches)
+            leaves += max(branch.leaves for branch in branches)
+        elif isinstance(value, dict):
+            if not may_nest:
+                raise BadPolicy("only a policy whose scope is MessageBody may be nested")
+            keys.append((key, below := _policy(value, level + 1, room - 1, may_nest)))
+            combinations *= below.combinations
+            leaves += below.leaves
+        else:
+            keys.append((key, _leaf(key, value)))
+            combinations *= len(value) * level
+            leaves += 1
+        if combinations > COMBINATIONS_MAX:
+            raise BadPolicy(f"it is too complex: more than {COMBINATIONS_MAX} combinations")
+    return Policy(tuple(keys), branches, combinations, leaves)
+
+
+def _leaf(key: str, conditions: Any) -> _Leaf:
+    if not isinstance(conditions, list) or not conditions:
+        raise BadPolicy(f"{key[:100]!r} has neither a list of conditions nor an object")
+    tests, exists = [], set[bool]()
+    for condition in conditions:
+        if not isinstance(condition, dict):
+            tests.append(_one_of([condition]))
+            continue
+        name, given = _operator(condition, (*_OPERATORS, "exists"))
+        if name != "exists":
+            tests.append(_OPERATORS[name](given))
+        elif isinstance(given, bool):
+            exists.add(given)
+        else:
+            raise BadPolicy("exists is true or false")
+    return _Leaf(tuple(tests), True in exists, False in exists)
+
+
+def _operator(condition: Mapping[str, Any], known: Sequence[str]) -> tuple[str, Any]:
+    if len(condition) != 1 or next(iter(condition)) not in known:
+        raise BadPolicy(f"a condition has one of {', '.join(known)}, not {', '.join(condition)[:100]!r}")
+    return next(iter(condition.items()))
+
+
+def _comparable(value: Any) -> tuple[type, Any]:
+    """Equal for values that fit each other: 1 and 1.0, but neither "1" nor true."""
+    return (float, _rounded(value)) if _is_number(value) else (type(value), value)
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+def _rounded(number: float) -> float:
+    return round(number, DIGITS)
+
+
+def _number(given: Any) -> float:
+    if not _is_number(given) or not -NUMBER_MAX <= given <= NUMBER_MAX:
+        raise BadPolicy(f"a number from -{NUMBER_MAX} to {NUMBER_MAX} is expected, not {str(given)[:100]!r}")
+    return _rounded(given)
+
+
+def _text(given: Any) -> str:
+    if not isinstance(given, str) or not given:
+        raise BadPolicy(f"a text is expected, not {str(given)[:100]!r}")
+    return given
+
+
+# -- conditions --------------------------------------------------------------------------------------------------------
+
+
+def _one_of(given: Iterable[Any]) -> Test:
+    wanted = set()
+    for one in given:
+        if isinstance(one, list | dict):
+            raise BadPolicy("a value to match is a text, a number, true, false or null")
+        wanted.add(_comparable(_number(one) if _is_number(one) else one))
+    return lambda value: _comparable(value) in wanted
+
+
+def _on_text(test: Callable[[str, str], bool], given: Any) -> Test:
+    text = _text(given)
+    return lambda value: isinstance(value, str) and test(value, text)
+
+
+def _wildcard(given: Any) -> Test:
+    """A star stands for any text; ``\\*`` is a star, and ``\\\\`` a backslash."""
+    parts, characters = [""], iter(_text(given))
+    for character in characters:
+        if character == "*":
+            parts.append("")
+        else:
+            parts[-1] += next(characters, "\\") if character == "\\" else character
+    if len(parts) > STARS_MAX + 1 or "" in parts[1:-1]:
+        raise BadPolicy(f"a wildcard has at most {STARS_MAX} stars, and no two in a row")
+    return lambda value: isinstance(value, str) and _has_parts(value, parts)
+
+
+def _has_parts(value: str, parts: Sequence[str]) -> bool:
+    if len(parts) == 1:
+        return value == parts[0]
+    place, end = len(parts[0]), len(value) - len(parts[-1])
+    if place > end or not value.startswith(parts[0]) or not value.endswith(parts[-1]):
+        return False
+    for part in parts[1:-1]:
+        if (found := value.find(part, place, end)) < 0:
+            return False
+        place = found + len(part)
+    return True
+
+
+def _anything_but(given: Any) -> Test:
+    if isinstance(given, dict):
+        name, inner = _operator(given, ("prefix", "suffix", "wildcard", "equals-ignore-case"))
+        tests = [_OPERATORS[name](one) for one in (inner if isinstance(inner, list) else [inner])]
+    else:
+        tests = [_one_of(given if isinstance(given, list) else [given])] if given != [] else []
+    if not 1 <= len(tests) <= PATTERNS_MAX:
+        raise BadPolicy(f"anything-but has at least one value, and at most {PATTERNS_MAX} patterns")
+    return lambda value: not any(test(value) for test in tests)
+
+
+def _numeric(given: Any) -> Test:
+    signs = given[::2] if isinstance(given, list) and len(given) in (2, 4) else [None]
+    is_range = len(signs) == 2 and signs[0] in (">", ">=") and signs[1] in ("<", "<=")
+    if not is_range and (len(signs) != 1 or signs[0] not in tuple(_COMPARISONS)):
+        raise BadPolicy('numeric has a comparison and a number, or a range such as [">", 0, "<=", 100]')
+    bounds = [(_COMPARISONS[sign], _number(bound)) for sign, bound in zip(given[::2], given[1::2], strict=True)]
+    if is_range and bounds[0][1] >= bounds[1][1]:
+        raise BadPolicy("a range begins below its end")
+    return lambda value: _is_number(value) and all(compare(_rounded(value), bound) for compare, bound in bounds)
+
+
+def _cidr(given: Any) -> Test:
+    try:
+        network = ipaddress.ip_network(_text(given), strict=False)
+    except ValueError:
+        raise BadPolicy("cidr has a network such as 10.0.0.0/24") from None
+
+    def contains(value: Any) -> bool:
+        try:
+            return isinstance(value, str) and ipaddress.ip_address(value[:64]) in network
+        except ValueError:
+            return False
+
+    return contains
+
+
+_OPERATORS: Mapping[str, Callable[[Any], Test]] = {
+    "prefix": partial(_on_text, str.startswith),
+    "suffix": partial(_on_text, str.endswith),
+    "equals-ignore-case": partial(_on_text, lambda value, text: value.casefold() == text.casefold()),
+    "wildcard": _wildcard,
+    "anything-but": _anything_but,
+    "numeric": _numeric,
+    "cidr": _cidr,
+}

@@ -1,0 +1,197 @@
+"""Topics and subscriptions in raftmq's terms. Pure.
+
+What an exchange or a binding has no field for is JSON in its label, behind `SNS`. A binding without such a label is a
+subscription, too: one with raw delivery and no filter, which anybody's Publish may reach.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from functools import lru_cache
+from hashlib import blake2b
+from typing import Literal
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+
+from raftmq.core.metadata.exchanges import SNS, ExchangeKind, ExchangeRecord
+from raftmq.protocols.sqs.attributes import ACCOUNT, FIFO_SUFFIX, TAG_KEY_MAX, TAG_VALUE_MAX, TAGS_MAX
+from raftmq.protocols.sqs.errors import Refusal, shown
+from raftmq.protocols.sqs.records import as_uuid
+from raftmq.protocols.sqs.sns.filters import BadPolicy, Policy, compiled
+
+BODY, ATTRIBUTES = "MessageBody", "MessageAttributes"
+DISPLAY_NAME_MAX = 100
+_NAME = re.compile(r"[A-Za-z0-9_-]{1,249}|[A-Za-z0-9_-]{1,244}\.fifo")
+
+
+class _Stored(BaseModel):
+    model_config = ConfigDict(frozen=True, strict=True, defer_build=True)
+
+    def _label(self) -> str:
+        return SNS + self.model_dump_json(exclude_defaults=True)
+
+
+def bad(problem: str) -> Refusal:
+    return Refusal("InvalidParameter", f"Invalid parameter: {problem}")
+
+
+def _flag(name: str, value: str) -> bool:
+    if value.lower() not in ("true", "false"):
+        raise bad(f"{name}: is true or false, not {shown(value)}")
+    return value.lower() == "true"
+
+
+def _expect_empty(name: str, value: str) -> None:
+    """Tools set what they do not need to nothing, or a rate to 0."""
+    if value not in ("", "0"):
+        hint = ": 'raftmq acl' says who may do what" if name == "Policy" else ""
+        raise bad(f"Attributes: {shown(name)} is not offered{hint}")
+
+
+# -- topics ------------------------------------------------------------------------------------------------------------
+
+
+class TopicLabel(_Stored):
+    is_fifo: bool = False
+    deduplicates_by_content: bool = False
+    deduplicates_in_group: bool = False
+    display_name: str = ""
+    tags: dict[str, str] = {}
+
+    @property
+    def label(self) -> str:
+        return self._label()
+
+    def attributes(self) -> dict[str, str]:
+        if not self.is_fifo:
+            return {"DisplayName": self.display_name}
+        return {
+            "DisplayName": self.display_name,
+            "FifoTopic": "true",
+            "ContentBasedDeduplication": str(self.deduplicates_by_content).lower(),
+            "FifoThroughputScope": "MessageGroup" if self.deduplicates_in_group else "Topic",
+        }
+
+    def changed(self, attributes: Mapping[str, str]) -> TopicLabel:
+        """Raises Refusal."""
+        changes: dict[str, object] = {}
+        for name, value in attributes.items():
+            if name == "DisplayName":
+                if len(value) > DISPLAY_NAME_MAX:
+                    raise bad(f"DisplayName: has at most {DISPLAY_NAME_MAX} characters")
+                changes["display_name"] = value
+            elif name == "FifoTopic":
+                if _flag(name, value) != self.is_fifo:
+                    raise bad(f"FifoTopic: is true for topics whose names end with {FIFO_SUFFIX}, and cannot change")
+            elif name == "ContentBasedDeduplication":
+                changes["deduplicates_by_content"] = _flag(name, value)
+            elif name == "FifoThroughputScope":
+                if value not in ("Topic", "MessageGroup"):
+                    raise bad("FifoThroughputScope: is Topic or MessageGroup")
+                changes["deduplicates_in_group"] = value != "Topic"
+            else:
+                _expect_empty(name, value)
+        label = self.model_copy(update=changes)
+        if not label.is_fifo and (label.deduplicates_by_content or label.deduplicates_in_group):
+            raise bad("Attributes: only FIFO topics deduplicate")
+        return label
+
+    def with_tags(self, tags: Mapping[str, str]) -> TopicLabel:
+        """Raises Refusal."""
+        if len(tags) > TAGS_MAX:
+            raise Refusal("TagLimitExceeded", f"A topic has at most {TAGS_MAX} tags.")
+        if any(not 1 <= len(key) <= TAG_KEY_MAX or len(value) > TAG_VALUE_MAX for key, value in tags.items()):
+            raise bad(f"Tags: a key has 1 to {TAG_KEY_MAX} characters, and a value at most {TAG_VALUE_MAX}")
+        return self.model_copy(update={"tags": dict(tags)})
+
+
+@lru_cache(1_024)
+def topic_label(label: str) -> TopicLabel:
+    """That of a standard topic without attributes, if `label` is none of SNS's."""
+    try:
+        return TopicLabel.model_validate_json(label[len(SNS) :] if label.startswith(SNS) else "{}")
+    except ValidationError:
+        return TopicLabel()
+
+
+def check_name(name: str) -> None:
+    """Raises Refusal."""
+    if not _NAME.fullmatch(name):
+        raise bad(f"Name: has 1 to 249 letters, digits, '_' and '-', and that of a FIFO topic ends with {FIFO_SUFFIX}")
+
+
+def is_topic(exchange: ExchangeRecord) -> bool:
+    return exchange.kind is ExchangeKind.FANOUT
+
+
+# -- subscriptions -----------------------------------------------------------------------------------------------------
+
+
+class SubscriptionLabel(_Stored):
+    is_raw: bool = False
+    policy: str = ""
+    scope: Literal["MessageAttributes", "MessageBody"] = "MessageAttributes"
+
+    @property
+    def label(self) -> str:
+        return "" if self == RAW else self._label()
+
+    def attributes(self) -> dict[str, str]:
+        filtering = {"FilterPolicy": self.policy, "FilterPolicyScope": self.scope} if self.policy else {}
+        return {"RawMessageDelivery": str(self.is_raw).lower(), **filtering}
+
+    def changed(self, attributes: Mapping[str, str]) -> SubscriptionLabel:
+        """Raises Refusal."""
+        is_raw, policy, scope = self.is_raw, self.policy, str(self.scope)
+        for name, value in attributes.items():
+            if name == "RawMessageDelivery":
+                is_raw = _flag(name, value)
+            elif name == "FilterPolicy":
+                policy = value
+            elif name == "FilterPolicyScope":
+                if (scope := value) not in (ATTRIBUTES, BODY):
+                    raise bad(f"FilterPolicyScope: is {ATTRIBUTES} or {BODY}")
+            else:
+                _expect_empty(name, value)
+        try:
+            policy = "" if compiled(policy, may_nest=scope == BODY) is None else policy
+        except BadPolicy as error:
+            raise bad(f"FilterPolicy: {error}") from None
+        return self.model_copy(update={"is_raw": is_raw, "policy": policy, "scope": scope})
+
+
+RAW = SubscriptionLabel.model_construct(is_raw=True)
+
+
+@lru_cache(4_096)
+def subscription_label(label: str) -> tuple[SubscriptionLabel, Policy | None]:
+    """With its filter. Raises Refusal for what somebody has written there by other means: it may be a filter."""
+    if not label.startswith(SNS):
+        return RAW, None
+    try:
+        found = SubscriptionLabel.model_validate_json(label[len(SNS) :])
+        return found, compiled(found.policy, may_nest=found.scope == BODY)
+    except ValueError:
+        raise Refusal("InvalidState", "The label of a subscription's binding cannot be read: unsubscribe it.") from None
+
+
+# -- names of resources ------------------------------------------------------------------------------------------------
+
+
+def topic_arn(region: str, topic: str) -> str:
+    return f"arn:aws:sns:{region}:{ACCOUNT}:{topic}"
+
+
+def subscription_id(topic: str, queue_id: int) -> str:
+    """It follows from what is subscribed to what, so two who subscribe at once get the same. `queue_id`: that of the
+    queue's topic, which no later queue of its name has."""
+    return as_uuid(blake2b(f"{topic}/{queue_id}".encode(), digest_size=16).hexdigest())
+
+
+def names_in(arn: str, parameter: str, count: int = 1) -> list[str]:
+    """The topic, and with a `count` of 2 the id of a subscription. Raises Refusal."""
+    parts = arn.split(":", 7)
+    if len(parts) != 5 + count or (parts[0], parts[2]) != ("arn", "sns") or not all(parts[5:]):
+        raise bad(f"{parameter}: {shown(arn)} is no ARN of a {'topic' if count == 1 else 'subscription'}")
+    return parts[5:]

@@ -1,0 +1,111 @@
+"""Sessions of the console: a name and a password, and then a cookie that no script can read."""
+
+from __future__ import annotations
+
+import json
+
+from aiohttp import web
+
+from raftmq.common.auth.callers import Caller, CallerKind
+from raftmq.common.auth.sessions import COOKIE_LIFETIME_S
+from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from raftmq.node.broker.security.authorizer import full_name
+from raftmq.server.console.gateway import CALL_MS, Gateway, refusal
+from raftmq.server.observe.http import read_body
+from raftmq.server.observe.observed import NodeParts
+from raftmq.server.observe.pages import NO_STORE
+from raftmq.server.observe.visitors import by_connection, caller_of, session_cookie
+from raftmq.v1 import access_pb2
+
+LOGIN_BYTES_MAX = 8 * 1024
+LOGOUT = full_name("Access.Logout")
+
+
+class Logins:
+    def __init__(self, observed: NodeParts, gateway: Gateway) -> None:
+        self._observed = observed
+        self._gateway = gateway
+
+    async def who(self, request: web.Request) -> web.Response:
+        """As whom the node knows the browser, and whether a login is needed. A session that does not count any more is
+        forgotten there: it would lock out who could sign in, or is known by a certificate."""
+        name = self._cookie(request)
+        try:
+            caller, is_over = await caller_of(request, self._observed), False
+        except Unauthenticated:
+            caller, is_over = by_connection(request), True
+        needs_login = self._observed.config.cluster.permissions is not None
+        is_known = caller.kind is CallerKind.USER
+        cluster = self._observed.config.cluster.cluster
+        is_outside = needs_login and not is_known
+        fields = {
+            "user": caller.name,
+            "needsLogin": is_outside,
+            "cluster": cluster,
+            **({} if is_outside else self._nodes()),
+        }
+        response = web.json_response(fields, headers=NO_STORE)
+        if is_over:
+            _forget(response, name, request)
+        return response
+
+    def _nodes(self) -> dict[str, object]:
+        """Which node this is, and where the others have their consoles: for when this one falls silent."""
+        config = self._observed.config
+        others = [node for node in config.cluster.nodes if node.id != config.node_id]
+        return {
+            "node": config.node_id,
+            "others": [{"node": one.id, "host": one.host, "port": one.http_port} for one in others],
+        }
+
+    async def login(self, request: web.Request) -> web.Response:
+        name, authenticator = self._cookie(request), self._gateway.calls().authenticator
+        user, password = await _credentials(request)
+        signed_in = await authenticator.sign_in_by_password(
+            f"{user}:{password}".encode(), request.remote or "",
+            is_encrypted=request.secure, lifetime_s=COOKIE_LIFETIME_S,
+        )  # fmt: skip
+        response = web.json_response({"user": signed_in.caller.name}, headers=NO_STORE)
+        response.set_cookie(
+            name, signed_in.token, httponly=True, samesite="Strict", secure=request.secure, path="/",
+            max_age=authenticator.remaining_ms(signed_in) // 1000,
+        )  # fmt: skip
+        return response
+
+    async def logout(self, request: web.Request) -> web.Response:
+        """The browser forgets its session, and the cluster ends it: somebody may have copied it."""
+        name, calls = self._cookie(request), self._gateway.calls()
+        token, response = request.cookies.get(name, ""), web.json_response({}, headers=NO_STORE)
+        try:
+            caller = Caller.user(calls.authenticator.session(token).name)
+            context, message = CallContext.starting(CALL_MS, caller), access_pb2.LogoutRequest(token=token)
+            await calls.call_for_client(self._observed.counts, LOGOUT, message, context, caller.name)
+        except Unauthenticated:
+            pass  # there is none, or it has ended
+        except RaftmqError as error:
+            error.message = (
+                f"this browser is logged out; a copy of its session counts until it expires: {error.message}"
+            )
+            response = refusal(error)
+        _forget(response, name, request)
+        return response
+
+    def _cookie(self, request: web.Request) -> str:
+        """Raises NotReady while the node starts."""
+        return session_cookie(request, self._gateway.calls().authenticator.cluster_id)
+
+
+def _forget(response: web.Response, cookie: str, request: web.Request) -> None:
+    response.del_cookie(cookie, path="/", secure=request.secure, httponly=True, samesite="Strict")
+
+
+async def _credentials(request: web.Request) -> tuple[str, str]:
+    try:
+        fields = json.loads(await read_body(request, LOGIN_BYTES_MAX))
+        user, password = fields["user"], fields["password"]
+    except (ValueError, KeyError, TypeError, RecursionError):
+        raise InvalidArgument("a login has a user and a password") from None
+    if not isinstance(user, str) or not isinstance(password, str) or ":" in user:
+        raise InvalidArgument("a login has a user and a password, as text")
+    return user, password

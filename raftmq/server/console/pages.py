@@ -1,0 +1,74 @@
+"""The console's routes: the page, its files, logins and the API."""
+
+from __future__ import annotations
+
+from importlib import resources
+
+from aiohttp import web
+
+from raftmq.server.console.gateway import Gateway
+from raftmq.server.console.logins import Logins
+from raftmq.server.observe.observed import NodeParts
+from raftmq.version import __version__
+
+TYPES = {"js": "text/javascript", "css": "text/css", "html": "text/html", "svg": "image/svg+xml"}
+HEADERS = {
+    # Scripts and styles come from this node, and nothing else does: text of users that looks like a page stays text.
+    "Content-Security-Policy": (
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
+        "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
+    ),
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cross-Origin-Opener-Policy": "same-origin",
+}
+
+
+class Console:
+    """The console of one node. Its files are read once."""
+
+    def __init__(self, observed: NodeParts) -> None:
+        self._gateway = Gateway(observed)
+        self._logins = Logins(observed, self._gateway)
+        self._files = _files()
+
+    def add_routes(self, routes: web.UrlDispatcher) -> None:
+        routes.add_get("/", self._page)
+        routes.add_get("/static/{name:.+}", self._file)
+        checked = self._gateway.checked
+        routes.add_get("/api/session", checked(self._logins.who))
+        routes.add_post("/api/session", checked(self._logins.who))  # by which browsers name the page's own site
+        routes.add_post("/api/login", checked(self._logins.login))
+        routes.add_post("/api/logout", checked(self._logins.logout))
+        routes.add_post("/api/{service}/{method}", checked(self._gateway.respond))
+
+    async def _page(self, request: web.Request) -> web.Response:
+        return self._respond(request, "index.html")
+
+    async def _file(self, request: web.Request) -> web.Response:
+        return self._respond(request, request.match_info["name"])
+
+    def _respond(self, request: web.Request, name: str) -> web.Response:
+        body = self._files.get(name)
+        if body is None:
+            raise web.HTTPNotFound
+        # A browser asks again each time, and gets the file only after an upgrade.
+        etag = f'"{__version__}-{len(body)}-{hash(body) & 0xFFFFFFFF:x}"'
+        headers = {**HEADERS, "ETag": etag, "Cache-Control": "no-cache"}
+        if request.headers.get("If-None-Match") == etag:
+            return web.Response(status=304, headers=headers)
+        return web.Response(body=body, content_type=TYPES[name.rpartition(".")[2]], charset="utf-8", headers=headers)
+
+
+def _files() -> dict[str, bytes]:
+    """The files of the page, by their path below ``static``."""
+    found: dict[str, bytes] = {}
+    folders = [("", resources.files("raftmq.server.console") / "static")]
+    while folders:
+        prefix, folder = folders.pop()
+        for entry in folder.iterdir():
+            if entry.is_dir():
+                folders.append((f"{prefix}{entry.name}/", entry))
+            elif entry.name.rpartition(".")[2] in TYPES:
+                found[prefix + entry.name] = entry.read_bytes()
+    return found

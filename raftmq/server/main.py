@@ -1,0 +1,527 @@
+"""Composition root of a real node: the only module that builds the concrete classes, and starts and stops them in
+order.
+
+    start   http ─> disk ─> peer listener ─> formation ─> transport ─> assembly ─> storage thread ─> clients ─> upkeep
+    stop    upkeep ─> leaderships handed over ─> clients ─> storage thread ─> transport, peer listener ─> disk ─> http
+
+A node that cannot trust its disk any more stops at once, without the order: see ``Node.failed``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import gc
+import os
+import random
+import signal
+import socket
+import sys
+import time
+import traceback
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AsyncExitStack, aclosing
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import structlog
+import uvloop
+
+from raftmq.common.auth.audit import AuditLog
+from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ReplicaId
+from raftmq.common.tls.node import PLAIN_TEXT, NodeTls, Security
+from raftmq.common.tls.pem import CertificateError
+from raftmq.config import ClusterConfig, NodeConfig
+from raftmq.core.metadata import features
+from raftmq.errors import NotReady
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.assembly import NodeCore, ProcessFacts
+from raftmq.node.broker.dispatch.grpc_server import ClientServer
+from raftmq.node.broker.monitoring.activity import Usage
+from raftmq.node.broker.security.identity import Identification
+from raftmq.node.controller.disk_epochs import HistoryLost, lost_history, regain
+from raftmq.node.controller.formation import Formation, empty_answer, join, known_formation
+from raftmq.node.interfaces import (
+    Channel,
+    Frame,
+    PeerInfo,
+    SnapshotPart,
+    StorageError,
+    StorageExhausted,
+    StorageRefused,
+)
+from raftmq.node.net.grpc_poller import keep_polling
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.net.tls_sniffing import PlainTextClients
+from raftmq.node.replica.driver import Driver, SystemClock
+from raftmq.node.replica.idle_memory import IdleMemory, trim_allocator, use_one_arena
+from raftmq.node.replica.resources import MemoryWatch, SpaceWatch, Watermark, measure, resident_bytes
+from raftmq.node.storage import descriptors
+from raftmq.node.storage.rocks import RocksStore
+from raftmq.node.storage.shortage import is_shortage
+from raftmq.node.transport.calls import accepts_connections, identify
+from raftmq.node.transport.encryption import CutOff, check_encryption
+from raftmq.node.transport.peer_stream import join_address
+from raftmq.node.transport.send_queue import OutboxLimits
+from raftmq.node.transport.server import PeerServer
+from raftmq.node.transport.transport import GrpcTransport
+from raftmq.server.observe.logs import LogSink, logging_to
+from raftmq.server.observe.observed import NodeParts
+from raftmq.server.observe.port import HttpPort
+from raftmq.version import __version__
+
+if TYPE_CHECKING:
+    from raftmq.protocols.amqp.listener import AmqpPort
+    from raftmq.protocols.kafka.port import KafkaPort
+    from raftmq.protocols.sqs.listener import SqsDoor
+    from raftmq.server.observe.pages import AddRoutes
+
+_log = structlog.get_logger(__name__)
+
+EXIT_STORAGE_FAILED = 70
+"""Exit status after a failed write or sync, or a broken invariant (EX_SOFTWARE of sysexits.h): what is on disk must be
+read anew."""
+EXIT_NOT_YET = 75
+"""Exit status if the machine does not have the configured address yet, the name of the host is not known yet, a port is
+taken, or the disk is full (EX_TEMPFAIL). That may be over in a moment: the node should be started again."""
+EXIT_REFUSED = 78
+"""Exit status if the node must not start like this (EX_CONFIG): the text on stderr says what to do."""
+CLIENT_GRACE_S = 2.0
+"""How long calls under way may still take when the node stops."""
+
+
+class Node:
+    """One running node. It is the ``rpc.Receiver`` of the peer listener, which is up before the `NodeCore` exists.
+
+    ``failed`` is set when the disk has failed, or an invariant of the pump or upkeep: the process must end at once.
+    """
+
+    def __init__(self, config: NodeConfig, lines_dropped: Callable[[], int]) -> None:
+        self._config = config
+        self._formation: Formation | None = None
+        self._has_lost_history = False
+        self._assembly: NodeCore | None = None
+        self._driver: Driver | None = None
+        self._counts = CallCounts()
+        self._observed = NodeParts(config, self._counts, lines_dropped)
+        self._closers = AsyncExitStack()
+        self._security: Security = PLAIN_TEXT
+        self._plain_text = PlainTextClients()
+        self._ports: list[KafkaPort | AmqpPort | SqsDoor] = []
+        """For clients of other protocols."""
+        self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
+
+    # -- start and stop ----------------------------------------------------------------------------------------------
+
+    async def start(self) -> None:
+        """Return when clients are served. Raises StorageRefused, CutOff, OSError (a port is taken)."""
+        config, closers, observed = self._config, self._closers, self._observed
+        await check_encryption(config)
+        if (files := config.tls_files) is not None:
+            cluster = config.cluster
+            self._security = NodeTls(
+                files,
+                config.node_id,
+                cluster.cluster,
+                accepts_both=cluster.accepts_both,
+                knows_by_certificate=cluster.knows_by_certificate,
+            )
+        security = observed.security = self._security
+        pages = HttpPort(observed, self._console if config.serves_console else None, self._plain_text)
+        await pages.start()
+        closers.push_async_callback(pages.close)
+        if isinstance(security, NodeTls):
+            renewal = asyncio.create_task(security.watch(partial(self._renew_listeners, pages)), name="certificates")
+            renewal.add_done_callback(self._upkeep_ended)
+            closers.callback(renewal.cancel)
+        store = await asyncio.to_thread(RocksStore, config.data_directory, node=config.node_id)
+        closers.push_async_callback(asyncio.to_thread, store.close)
+        identity = observed.identity = store.identity
+        self._me = ReplicaId(config.node_id, identity.store_id)
+        _log.info("disk opened", store=f"{identity.store_id:x}", boot=identity.boot_count, suspect=identity.suspect)
+        if identity.suspect:
+            _log.warning("this disk may have lost synced data: no votes in a group until it has caught up there")
+        info = PeerInfo(config.node_id, identity.store_id, identity.boot_count)
+        peers = await self._listen_to_peers(info)
+        self._formation = known_formation(store, config.cluster.cluster) or await join(
+            config, self._me, store, self._identify, self._waiting
+        )
+        if lost_history(store) is not None:
+            self._has_lost_history = True
+            await regain(config, self._formation, self._me, store, self._identify, self._waiting)
+            raise HistoryLost("it is suspect now")
+        observed.formation = self._formation
+        peers.cluster_id = self._formation.cluster_id
+        assembly = await self._assemble(store, info, self._formation)
+        client_server = await self._serve_clients(assembly)
+        closers.push_async_callback(assembly.hand_over)
+        closers.callback(client_server.leave)
+        upkeep = asyncio.create_task(assembly.upkeep(), name="upkeep")
+        upkeep.add_done_callback(self._upkeep_ended)
+        closers.callback(upkeep.cancel)
+        observed.is_serving = True
+        _log.info("serving clients", address=str(config.client_bind), cluster=self._formation.cluster_id)
+
+    async def _serve_clients(self, assembly: NodeCore) -> ClientServer:
+        """Open the ports for clients. Raises OSError."""
+        config, security, closers = self._config, self._security, self._closers
+        # At a port that accepts TLS and plain text each connection takes three descriptors.
+        room = descriptors.for_clients(descriptors.limit(), len(config.peers)) // (3 if security.accepts_both else 1)
+        port = config.entry.kafka_port
+        others = (port, config.entry.amqp_port, config.entry.sqs_port)
+        share = room // (4 if None in others else 6)  # gRPC's clients keep at least half
+        for_kafka, for_amqp, for_sqs = (0 if other is None else share for other in others)
+        server = ClientServer(
+            str(config.client_bind),
+            assembly.calls,
+            max_message_bytes=config.cluster.limits.max_message_bytes,
+            max_connections=room - for_kafka - for_amqp - for_sqs,
+            counts=self._counts,
+            budget=assembly.host.budget,
+            reflection=config.cluster.reflection,
+            credentials=security.listening(
+                client_certificates=config.cluster.tls is not None and config.cluster.tls.client_certificates
+            ),
+            plain_text=self._plain_text if security.accepts_both else None,
+            identification=Identification(
+                assembly.calls.authenticator,
+                has_tls=config.cluster.tls is not None,
+                enforced=config.cluster.permissions is not None,
+            ),
+        )
+        await server.start()
+        closers.push_async_callback(server.stop, CLIENT_GRACE_S)
+        if port is not None:
+            from raftmq.protocols.kafka.port import KafkaPort  # a node without the port does not pay for its code
+
+            kafka = KafkaPort(
+                config, port, assembly.kafka_address, for_kafka, assembly.calls, assembly.view, assembly.coordinator,
+                self._counts, security, self._plain_text,
+            )  # fmt: skip
+            await self._open(kafka)
+        if any(node.amqp_port for node in config.cluster.nodes):
+            await self._serve_amqp(assembly, for_amqp)
+        if any(node.sqs_port for node in config.cluster.nodes):
+            await self._serve_sqs(assembly, for_sqs)
+        return server
+
+    async def _serve_amqp(self, assembly: NodeCore, connections_max: int) -> None:
+        """A cluster without such a port pays nothing for it, not even the imports."""
+        from raftmq.protocols.amqp.context import Parts
+        from raftmq.protocols.amqp.listener import AmqpPort
+        from raftmq.protocols.amqp.vhost import VirtualHost
+
+        config, links = self._config, self._observed.transport
+        assert links is not None
+        parts = Parts(config.cluster, assembly.view, assembly.calls, self._counts, assembly.forward, links.is_connected)
+        host = self._observed.amqp = VirtualHost(parts)
+        assembly.dead_letters.carrier = host.dead_letters.carrier
+        self._closers.push_async_callback(parts.cancel)
+        parts.spawn(host.run()).add_done_callback(self._upkeep_ended)
+        if (port := config.entry.amqp_port) is not None:
+            listen_at = config.entry.bind_host, port
+            await self._open(AmqpPort(host, listen_at, connections_max, self._security, self._plain_text))
+
+    async def _serve_sqs(self, assembly: NodeCore, connections_max: int) -> None:
+        """Also a node without the port carries out the move tasks of the queues that it leads."""
+        from raftmq.protocols.sqs.context import Parts
+        from raftmq.protocols.sqs.listener import SqsDoor
+        from raftmq.protocols.sqs.moves import Mover
+
+        config = self._config
+        parts = self._observed.sqs = Parts(config.cluster, assembly.view, assembly.calls, self._counts)
+        moving = asyncio.create_task(Mover(parts).run(), name="sqs-moves")
+        moving.add_done_callback(self._upkeep_ended)
+        self._closers.callback(moving.cancel)
+        if (port := config.entry.sqs_port) is not None:
+            listen_at = config.entry.bind_host, port
+            await self._open(SqsDoor(parts, listen_at, connections_max, self._security, self._plain_text))
+
+    async def _open(self, port: KafkaPort | AmqpPort | SqsDoor) -> None:
+        self._ports.append(port)
+        await port.start()
+        self._closers.push_async_callback(port.close, CLIENT_GRACE_S)
+
+    async def _renew_listeners(self, pages: HttpPort) -> None:
+        """Take new certificates into use where gRPC does not do so by itself."""
+        await pages.renew()
+        for port in self._ports:
+            await port.renew()
+
+    def _console(self) -> AddRoutes:
+        from raftmq.server.console.pages import Console
+
+        return Console(self._observed).add_routes
+
+    def _waiting(self, reason: str) -> None:
+        self._observed.waiting = reason
+        _log.info("not in a cluster yet", reason=reason)
+
+    async def _listen_to_peers(self, info: PeerInfo) -> PeerServer:
+        bind = str(self._config.peer_bind)
+        handlers = (self._forwarded, self._identified, self._snapshot)
+        most = descriptors.for_peers(len(self._config.peers))
+        peers = PeerServer(
+            bind, info, "", self, *handlers, self._counts, most, self._security, has_removed=self._has_removed
+        )
+        await peers.start()
+        self._observed.peers = peers
+        self._closers.push_async_callback(peers.close)
+        return peers
+
+    async def _assemble(self, store: RocksStore, info: PeerInfo, formation: Formation) -> NodeCore:
+        limits = OutboxLimits(max_bytes=self._config.cluster.limits.peer_queue_bytes)
+        rng = random.Random()
+        transport = self._observed.transport = GrpcTransport(
+            info, formation.cluster_id, self, rng, limits, self._security
+        )
+        self._closers.push_async_callback(transport.close)
+        driver = self._driver = self._observed.driver = Driver(store, self._failed)
+        assembly = NodeCore(
+            self._config,
+            formation,
+            store,
+            transport,
+            driver,
+            driver.wake,
+            SystemClock(),
+            rng,
+            security=self._security,
+            plain_text_clients=self._plain_text.hosts,
+        )
+        self._assembly = assembly
+        if assembly.calls.authorizer is not None:
+            assembly.calls.authorizer.audit = self._audit(assembly, store)
+        assembly.process = ProcessFacts(
+            unready=self._observed.unready,
+            slow_sync_ms=lambda: int(driver.stats.slow_sync_s(time.monotonic()) * 1000),
+            accepts=accepts_connections,
+        )
+        assembly.start()
+        driver.start(assembly.replicas)
+        self._observed.assembly = assembly
+        self._sample_activity(assembly)
+        self._closers.push_async_callback(driver.stop)
+        space = self._observed.space = self._watch_space(store, assembly, driver)
+        self._closers.push_async_callback(space.stop)
+        await space.start()
+        memory = MemoryWatch(assembly.host.budget, resident_bytes, trim_allocator)
+        self._closers.callback(memory.stop)
+        memory.start()
+        tails = assembly.replicas.maintenance.tails
+        idle = IdleMemory(lambda: store.memory_bytes, store.give_back, lambda: tails.total, tails.shrink, driver.fail)
+        self._closers.push_async_callback(idle.stop)
+        idle.start()
+        return assembly
+
+    def _sample_activity(self, assembly: NodeCore) -> None:
+        def measure() -> Usage:
+            space = None if self._observed.space is None else self._observed.space.space
+            return Usage(
+                time.process_time(),
+                resident_bytes(),
+                0 if space is None else space.capacity,
+                0 if space is None else space.free,
+            )
+
+        assembly.activity.measure = measure
+        sampling = asyncio.create_task(assembly.activity.run(), name="activity")
+        self._closers.callback(sampling.cancel)
+
+    def _audit(self, assembly: NodeCore, store: RocksStore) -> AuditLog:
+        log = AuditLog(
+            store.directory, self._config.node_id, lambda: assembly.controller.image.cluster_version >= features.USERS
+        )
+        self._closers.push_async_callback(asyncio.to_thread, log.close)
+        assembly.calls.authenticator.note_failure = log.login_failed
+        return log
+
+    def _watch_space(self, store: RocksStore, assembly: NodeCore, driver: Driver) -> SpaceWatch:
+        limits = self._config.cluster.limits
+        return SpaceWatch(
+            lambda: measure(self._config.data_directory, store.unflushed_bytes),
+            Watermark(limits.free_space_percent, limits.free_space_bytes),
+            assembly.replicas.heartbeats.set_disk,
+            store.reclaim,
+            driver.fail,
+        )
+
+    async def stop(self) -> None:
+        """Hand leadership over, answer the calls under way, close the disk. Bounded by ``shutdown_timeout_ms``."""
+        self._observed.is_stopping = True
+        await self._closers.aclose()
+
+    def _failed(self, error: BaseException) -> None:
+        self._observed.failure = str(error) or repr(error)
+        if not self.failed.done():
+            self.failed.set_result(error)
+
+    def _upkeep_ended(self, upkeep: asyncio.Task[None]) -> None:
+        """Stop the node if its upkeep has ended: it would serve clients, but never register, balance or expire anything
+        again."""
+        if not self._observed.is_stopping:
+            error = None if upkeep.cancelled() else upkeep.exception()
+            self._failed(error or RuntimeError("the upkeep of this node has ended"))
+
+    async def _identify(
+        self, host: str, port: int, request: peer_pb2.IdentifyRequest, timeout_s: float
+    ) -> peer_pb2.IdentifyResponse:
+        return await identify(join_address(host, port), request, timeout_s, self._security)
+
+    # -- what other nodes ask ----------------------------------------------------------------------------------------
+
+    def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
+        if self._assembly is not None and self._driver is not None:
+            with self._driver.fatal():
+                self._assembly.on_frame(peer, frame)
+
+    def on_peer_up(self, node: NodeId, channel: Channel) -> None:
+        if self._assembly is not None and self._driver is not None:
+            with self._driver.fatal():
+                self._assembly.on_peer_up(node, channel)
+
+    def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
+        if self._assembly is not None and self._driver is not None:
+            with self._driver.fatal():
+                self._assembly.on_peer_lost(node, boot)
+
+    def _has_removed(self, node: NodeId) -> bool:
+        return self._assembly is not None and self._assembly.has_removed(node)
+
+    async def _identified(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
+        if self._formation is None:
+            return empty_answer(self._me, self._config.cluster.seed_digest)
+        if self._assembly is not None:
+            return self._assembly.identified(request)
+        return self._formation.answer(self._me, lost_history=self._has_lost_history)
+
+    async def _snapshot(self, group: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
+        if self._assembly is None:
+            raise NotReady("this node is still starting")
+        async with aclosing(self._assembly.snapshots.send(group, from_index)) as parts:
+            async for part in parts:
+                yield part
+
+    def partition_of(self, group: GroupId) -> tuple[str, PartitionId] | None:
+        """Return the (topic, partition) that `group` replicates, as far as this node knows."""
+        return None if self._assembly is None else self._assembly.partition_of(group)
+
+    async def _forwarded(self, call: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
+        if self._assembly is None:
+            raise NotReady(self._observed.waiting or "this node is still starting")
+        if (amqp := self._observed.amqp) is not None and amqp.answers(call.method):
+            return peer_pb2.ForwardResponse(response=await amqp.answer(call.method, call.request))
+        return await self._assembly.serve_forwarded(call)
+
+
+# -- the process -----------------------------------------------------------------------------------------------------
+
+
+async def _main(config: NodeConfig, sink: LogSink) -> int:
+    keep_polling()
+    loop = asyncio.get_running_loop()
+    stopping = asyncio.Event()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stopping.set)
+    node = Node(config, lambda: sink.dropped)
+    sink.place_of = node.partition_of
+    starting = asyncio.create_task(node.start(), name="start")
+    stop = asyncio.create_task(stopping.wait(), name="stop")
+    ends: set[asyncio.Future[Any]] = {stop, node.failed}
+    await asyncio.wait({starting, *ends}, return_when=asyncio.FIRST_COMPLETED)
+    try:
+        if starting.done():
+            starting.result()
+            _spare_the_collector()
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        if node.failed.done():
+            _end_failed(node.failed.result(), sink)
+        _log.info("stopping")
+        if not starting.done():
+            starting.cancel()
+            await asyncio.wait({starting})
+    finally:
+        await node.stop()
+    if node.failed.done():
+        _end_failed(node.failed.result(), sink)
+    _log.info("stopped")
+    return 0
+
+
+def _spare_the_collector() -> None:
+    """Give the garbage collector less to do. Objects that exist by now stay, and need not be checked again. Handling
+    records creates no reference cycles, so other objects can be checked more seldom than by Python's default: with many
+    partitions a collection takes tens of milliseconds."""
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(20_000, 20, 20)
+
+
+def _end_failed(error: BaseException, sink: LogSink) -> None:
+    """Raise HistoryLost, after which the node can be closed in order and started anew. End the process for any other
+    error."""
+    if isinstance(error, HistoryLost):
+        raise error
+    _fail_stop(error, sink)
+
+
+def _fail_stop(error: BaseException, sink: LogSink) -> None:
+    """End the process at once: after a failed write or a broken invariant, nothing that it knows of its disk is
+    certain."""
+    try:
+        if isinstance(error, StorageExhausted):
+            _log.critical("storage has run out: this node stops", error=str(error))
+        elif isinstance(error, StorageError):
+            _log.critical("storage failed: this node stops", error=str(error) or repr(error))
+        else:
+            trace = "".join(traceback.format_exception(error))
+            _log.critical("a broken invariant: this node stops", error=repr(error), trace=trace)
+        sink.close()
+    finally:
+        os._exit(_after(error))  # even if the log cannot be written
+
+
+def _after(failure: BaseException) -> int:
+    """Return the exit status after a failure. A shortage may be over in a moment; damage is not."""
+    return EXIT_NOT_YET if isinstance(failure, StorageExhausted) else EXIT_STORAGE_FAILED
+
+
+def _may_pass(refusal: Exception) -> bool:
+    """Return whether the cause may soon be over, as when a host starts: its name or address does not exist yet, the
+    previous process still has its ports, or the other nodes are about to be restarted with TLS."""
+    passing = (errno.EADDRNOTAVAIL, errno.EADDRINUSE)
+    if isinstance(refusal, CutOff | socket.gaierror) or is_shortage(refusal):
+        return True
+    return getattr(refusal, "errno", None) in passing
+
+
+def _run_until_stopped(config: NodeConfig, sink: LogSink) -> int:
+    while True:
+        try:
+            return uvloop.run(_main(config, sink))
+        except HistoryLost as lost:
+            _log.warning("this disk was put back from an older copy: starting anew", reason=str(lost))
+
+
+def run(cluster: ClusterConfig, node_id: NodeId) -> int:
+    """Run one node until the process gets SIGTERM or SIGINT. Returns the exit status."""
+    if not __debug__:
+        print("raftmq does not run under python -O: its assertions guard the data", file=sys.stderr)
+        return EXIT_REFUSED
+    config = cluster.node(node_id)
+    os.umask(0o077)
+    use_one_arena()
+    descriptors.raise_limit()
+    with logging_to(sys.stderr.fileno(), node_id) as sink:
+        _log.info("starting", version=__version__, pid=os.getpid(), data=str(config.data_directory))
+        try:
+            return _run_until_stopped(config, sink)
+        except (StorageRefused, CertificateError, CutOff, OSError) as refusal:
+            reason = f"node {node_id} cannot start: {refusal}"
+            status = EXIT_NOT_YET if _may_pass(refusal) else EXIT_REFUSED
+        except (StorageError, StorageExhausted) as failure:
+            reason = f"node {node_id} cannot use its data directory: {failure}"
+            status = _after(failure)
+        _log.critical("this node cannot start", reason=reason)
+    print(f"raftmq: {reason}", file=sys.stderr)  # for the user at the terminal, as other commands do
+    return status

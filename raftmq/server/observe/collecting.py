@@ -1,0 +1,301 @@
+"""Reads all metrics from a node's parts, which count as they work. A scrape costs microseconds for each replica."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING
+
+from raftmq.common.ids import CONTROLLER_GROUP, CONTROLLER_TOPIC, GroupId
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.raft.types import Role
+from raftmq.node.assembly import NodeCore
+from raftmq.node.broker.cluster_service import SILENCE_MAX_MS
+from raftmq.node.broker.group_admin import SERIES_MAX
+from raftmq.node.broker.monitoring.activity import by_topic
+from raftmq.node.replica.driver import Driver
+from raftmq.node.replica.leader.depth import Overflows
+from raftmq.node.replica.leader.partition_leader import PartitionLeader
+from raftmq.node.replica.replica import Replica
+from raftmq.node.transport.server import InboundStats
+from raftmq.node.transport.transport import GrpcTransport
+from raftmq.server.observe import metrics, queues
+from raftmq.server.observe.health import ready
+from raftmq.server.observe.lasting import MonotonicCounters
+from raftmq.server.observe.metrics import Readings
+from raftmq.server.observe.observed import NodeParts
+from raftmq.version import __version__
+
+if TYPE_CHECKING:
+    from raftmq.protocols.amqp.vhost import VirtualHost
+    from raftmq.protocols.sqs.context import Parts as SqsParts
+
+
+def collect(observed: NodeParts) -> Readings:
+    """Return the readings of all metrics at this moment. Must run on the event loop."""
+    readings = Readings()
+    _node(readings, observed)
+    for (method, reason), calls in observed.counts.snapshot().items():
+        readings.put(metrics.CALLS, calls, method, reason)
+    if observed.driver is not None:
+        _driver(readings, observed.driver, observed.busy_s)
+    if observed.space is not None:
+        readings.put(metrics.STORAGE_FLOOR, observed.space.floor)
+        readings.put(metrics.STORAGE_LEVEL, observed.space.level)
+    if observed.assembly is not None:
+        _records(readings, observed.assembly, observed.config.cluster.limits.produce_memory_bytes)
+        _replicas(readings, observed.assembly, observed.lasting)
+        queues.collect(readings, observed.assembly, observed.lasting.outcomes)
+        _snapshots(readings, observed.assembly)
+        _cluster(readings, observed.assembly)
+        _groups(readings, observed.assembly)
+        open_ms = observed.assembly.transactions.open_ms()
+        readings.put(metrics.TRANSACTIONS_OPEN, len(open_ms))
+        readings.put(metrics.TRANSACTION_OLDEST, max(open_ms, default=0) / 1000)
+    if observed.amqp is not None:
+        _amqp(readings, observed.amqp)
+    if observed.sqs is not None:
+        _sqs(readings, observed.sqs)
+    if observed.transport is not None:
+        _links(readings, observed.transport)
+    if observed.peers is not None:
+        _inbound(readings, observed.peers.stats)
+    return readings
+
+
+def _node(readings: Readings, observed: NodeParts) -> None:
+    readings.put(metrics.BUILD_INFO, 1, __version__)
+    readings.put(metrics.NODE_READY, ready(observed.state()).is_well)
+    readings.put(metrics.LOG_LINES_DROPPED, observed.lines_dropped())
+    if expires_s := observed.security.expires_s():
+        readings.put(metrics.NODE_CERTIFICATE_EXPIRES, expires_s)
+    identity, formation = observed.identity, observed.formation
+    if identity is not None:
+        readings.put(
+            metrics.NODE_INFO,
+            1,
+            observed.config.cluster.cluster,
+            observed.config.node_id,
+            "" if formation is None else formation.cluster_id,
+            f"{identity.store_id:x}",
+        )
+        readings.put(metrics.NODE_BOOT_COUNT, identity.boot_count)
+        readings.put(metrics.NODE_DISK_SUSPECT, identity.suspect)
+
+
+def _amqp(readings: Readings, host: VirtualHost) -> None:
+    channels = [channel for connection in host.connections for channel in connection.channels.values()]
+    readings.put(metrics.AMQP_CONNECTIONS, len(host.connections))
+    readings.put(metrics.AMQP_CONNECTIONS_BLOCKED, sum(not connection.is_reading for connection in host.connections))
+    readings.put(metrics.AMQP_CHANNELS, len(channels))
+    readings.put(metrics.AMQP_CONSUMERS, sum(len(channel.consuming.consumers) for channel in channels))
+    readings.put(metrics.AMQP_TEMPORARY_QUEUES, len(host.queues.in_memory))
+    readings.put(metrics.AMQP_TEMPORARY_QUEUE_BYTES, host.parts.bytes_in_memory)
+    for event, messages in host.parts.messages.items():
+        readings.put(metrics.AMQP_MESSAGES, messages, event)
+
+
+def _sqs(readings: Readings, parts: SqsParts) -> None:
+    readings.put(metrics.SQS_CONNECTIONS, parts.connections)
+    readings.put(metrics.SQS_POLLS, len(parts.polls))
+    for (operation, outcome), requests in parts.requests.items():
+        readings.put(metrics.SQS_REQUESTS, requests, operation, outcome)
+    for event, messages in parts.messages.items():
+        readings.put(metrics.SQS_MESSAGES, messages, event)
+
+
+def _driver(readings: Readings, driver: Driver, busy_s: float) -> None:
+    stats = driver.stats
+    readings.put(metrics.STORAGE_QUEUE, stats.queue.spread())
+    readings.put(metrics.STORAGE_WRITE, stats.write.spread())
+    readings.put(metrics.STORAGE_SYNC, stats.sync.spread())
+    readings.put(metrics.STORAGE_ROUNDS, stats.rounds)
+    readings.put(metrics.STORAGE_STALLS, stats.stalls)
+    readings.put(metrics.STORAGE_QUEUED_ROUNDS, driver.queued_rounds)
+    readings.put(metrics.STORAGE_BUSY, busy_s)
+
+
+# -- records ---------------------------------------------------------------------------------------------------------
+
+
+def _records(readings: Readings, assembly: NodeCore, memory_limit: int) -> None:
+    traffic, image = assembly.host.traffic, assembly.controller.image
+    produced = (metrics.PRODUCED_BATCHES, metrics.PRODUCED_RECORDS, metrics.PRODUCED_BYTES)
+    fetched = (metrics.FETCHED_BATCHES, metrics.FETCHED_RECORDS, metrics.FETCHED_BYTES)
+    for flows, names in ((traffic.produced, produced), (traffic.fetched, fetched)):
+        for gone in [group for group in flows if group not in image.groups and group < image.next_group_id]:
+            traffic.forget(gone)
+        for topic, flow in sorted(by_topic(flows, image).items()):  # a topic of a thousand partitions is one series
+            for metric, value in zip(names, (flow.batches, flow.records, flow.bytes), strict=True):
+                readings.put(metric, value, topic)
+    for exchange, counts in assembly.routed.snapshot().items():
+        readings.put(metrics.EXCHANGE_PUBLISHED, counts.published, exchange)
+        readings.put(metrics.EXCHANGE_UNROUTABLE, counts.unroutable, exchange)
+        readings.put(metrics.EXCHANGE_APPENDED, counts.appended, exchange)
+        readings.put(metrics.EXCHANGE_REFUSED, counts.refused, exchange)
+    for stage, distribution in traffic.stages.items():
+        readings.put(metrics.PRODUCE_LATENCY, distribution.spread(), stage)
+    _overflows(readings, assembly.host.backpressure.overflows, image)
+    budget = assembly.host.budget
+    readings.put(metrics.MEMORY_USED, budget.used)
+    readings.put(metrics.MEMORY_REFUSED, budget.refused)
+    if budget.limit:
+        readings.put(metrics.MEMORY_ALLOWED, budget.allowed)
+    for quota, count in sorted(assembly.calls.quotas.refused.items()):
+        readings.put(metrics.QUOTA_REFUSED, count, quota)
+    for quota, count in sorted(assembly.calls.quotas.delayed.items()):
+        readings.put(metrics.QUOTA_DELAYED, count, quota)
+    readings.put(metrics.PRODUCE_MEMORY, assembly.host.held_bytes)
+    readings.put(metrics.PRODUCE_MEMORY_LIMIT, memory_limit)
+
+
+def _overflows(readings: Readings, overflows: Overflows, image: MetadataImage) -> None:
+    for counted, metric in ((overflows.refused, metrics.REFUSED_RECORDS), (overflows.dropped, metrics.DROPPED_RECORDS)):
+        for gone in {group for group, _ in counted if group not in image.groups and group < image.next_group_id}:
+            overflows.forget(gone)
+        sums: Counter[tuple[str, str]] = Counter()
+        for (group, overflow), records in counted.items():
+            if group in image.groups:
+                sums[image.groups[group][0], overflow.name.lower()] += records
+        for (topic, policy), records in sorted(sums.items()):
+            readings.put(metric, records, topic, policy)
+
+
+# -- replicas and partitions -----------------------------------------------------------------------------------------
+
+
+def _replicas(readings: Readings, assembly: NodeCore, lasting: MonotonicCounters) -> None:
+    groups = assembly.replicas.groups.values()
+    roles = Counter(group.node.role for group in groups)
+    for role in Role:
+        readings.put(metrics.REPLICAS, roles[role], role.value)
+    readings.put(metrics.REPLICAS_SUSPECT, sum(group.row.suspect for group in groups))
+    readings.put(metrics.REPLICAS_HALTED, sum(group.halted is not None for group in groups))
+    lag = sum(group.node.commit_index - group.machine.applied_index for group in groups)
+    readings.put(metrics.REPLICAS_APPLY_LAG, lag)
+    readings.put(metrics.NODE_LATENESS, assembly.replicas.heartbeats.lateness / 1000)
+    readings.put(metrics.TAIL_CACHE, sum(group.tail.bytes for group in groups))
+    terms_refused = lasting.terms_refused.read({group.id: group.node.terms_refused for group in groups})
+    readings.put(metrics.TERMS_REFUSED, terms_refused)
+    readings.put(metrics.CLOCK_JUMPS, lasting.clock_jumps.read({group.id: group.clock_jumps for group in groups}))
+    seen = assembly.elections
+    readings.put(metrics.CAMPAIGNS, seen.campaigns)
+    readings.put(metrics.ELECTIONS_WON, seen.won)
+    readings.put(metrics.LEADERSHIPS_ENDED, seen.leaderships_ended)
+    readings.put(metrics.REPLICA_HALTS, seen.halts)
+    readings.put(metrics.REPLICA_RESTARTS, seen.started_over)
+    readings.put(metrics.REPLICAS_DAMAGED, sum(group.row.damaged is not None for group in groups))
+    _led(readings, assembly)
+
+
+def _snapshots(readings: Readings, assembly: NodeCore) -> None:
+    sent, received = assembly.snapshots.stats, assembly.received.stats
+    for stats, steps, size, seconds in (
+        (sent, metrics.SNAPSHOTS_SENT, metrics.SNAPSHOTS_SENT_BYTES, metrics.SNAPSHOTS_SENDING),
+        (received, metrics.SNAPSHOTS_INSTALLED, metrics.SNAPSHOTS_RECEIVED_BYTES, metrics.SNAPSHOTS_INSTALLING),
+    ):
+        for step, count in (("begun", stats.begun), ("done", stats.done), ("failed", stats.failed)):
+            readings.put(steps, count, step)
+        readings.put(size, stats.bytes)
+        readings.put(seconds, stats.seconds.spread())
+
+
+def _led(readings: Readings, assembly: NodeCore) -> None:
+    image = assembly.controller.image
+    under_replicated = refusing = waiting = 0
+    for group in assembly.replicas.groups.values():
+        leadership = assembly.replicas.leadership(group.id)
+        described = _place(group.id, image)
+        if leadership is None or not leadership.current or described is None:
+            continue
+        topic, partition, min_in_sync = described
+        in_sync = len(leadership.announced or ())
+        under_replicated += in_sync < len(group.voters())
+        refusing += in_sync < min_in_sync
+        waiting += len(leadership.pending_acks)
+        _partition(readings, group, leadership, topic, partition)
+        if group.id in image.groups and image.topics[topic].settings.depth:
+            read = assembly.host.replicas.maintenance.consumed_positions.lowest_unconsumed(group.id) or 0
+            low = max(read, group.machine.whole_from)
+            readings.put(metrics.PARTITION_DEPTH, max(0, group.end_offset - low), topic, partition)
+    readings.put(metrics.PARTITIONS_UNDER_REPLICATED, under_replicated)
+    readings.put(metrics.PARTITIONS_REFUSING, refusing)
+    readings.put(metrics.PRODUCE_WAITING_BATCHES, waiting)
+
+
+def _place(group: GroupId, image: MetadataImage) -> tuple[str, int, int] | None:
+    """Return (topic, partition, min_in_sync_replicas) of a group, or None if it was deleted. The metadata group takes
+    no records: its minimum is 0."""
+    if group == CONTROLLER_GROUP:
+        return CONTROLLER_TOPIC, 0, 0
+    found = image.partition(group)
+    return None if found is None else (found[0].name, found[1].partition, found[0].settings.min_in_sync_replicas)
+
+
+def _partition(readings: Readings, group: Replica, leadership: PartitionLeader, topic: str, partition: int) -> None:
+    node, machine = group.node, group.machine
+    readings.put(metrics.PARTITION_REPLICAS, len(group.voters()), topic, partition)
+    readings.put(metrics.PARTITION_IN_SYNC, len(leadership.announced or ()), topic, partition)
+    readings.put(metrics.PARTITION_COMMIT_LAG, node.last_index - node.commit_index, topic, partition)
+    for member in sorted(node.membership.all - {group.me}):
+        lag = max(0, node.last_index - node.match_index(member))
+        readings.put(metrics.PARTITION_LAG, lag, topic, partition, member.node)
+    if group.id != CONTROLLER_GROUP:
+        readings.put(metrics.PARTITION_LOG_START, machine.log_start_offset, topic, partition)
+        readings.put(metrics.PARTITION_HIGH_WATERMARK, machine.next_offset, topic, partition)
+    if (base := group.folding.base) is not None:
+        readings.put(metrics.PARTITION_COMPACTED, base.before, topic, partition)
+        readings.put(metrics.PARTITION_COMPACTED_BYTES, base.size, topic, partition)
+
+
+# -- the cluster -----------------------------------------------------------------------------------------------------
+
+
+def _cluster(readings: Readings, assembly: NodeCore) -> None:
+    image, leader = assembly.controller.image, assembly.controller.controller()
+    readings.put(metrics.CONTROLLER_KNOWN, leader is not None)
+    readings.put(metrics.CONTROLLER_LEADER, assembly.host.leads(CONTROLLER_GROUP))
+    readings.put(metrics.METADATA_INDEX, image.version)
+    fenced = sum(node.fenced for node in image.nodes.values())
+    readings.put(metrics.CLUSTER_NODES, len(image.nodes) - fenced, "live")
+    readings.put(metrics.CLUSTER_NODES, fenced, "fenced")
+    standing = assembly.controller.version_standing()
+    readings.put(metrics.CLUSTER_VERSION, standing.version)
+    readings.put(metrics.CLUSTER_VERSION_NEWEST, standing.newest)
+    readings.put(metrics.CLUSTER_PARTITIONS, len(image.groups))
+    leaderless = sum(assembly.host.leader_of(group) is None for group in image.groups)
+    readings.put(metrics.CLUSTER_LEADERLESS, leaderless)
+    for node in sorted(image.nodes):
+        silence_ms = assembly.replicas.silence(node)
+        if node != assembly.me.node and silence_ms < SILENCE_MAX_MS:
+            readings.put(metrics.NODE_SILENCE, silence_ms / 1000, node)
+
+
+def _groups(readings: Readings, assembly: NodeCore) -> None:
+    for group in assembly.coordinator.led_groups()[:SERIES_MAX]:
+        readings.put(metrics.GROUP_MEMBERS, len(group.members), group.name)
+    for name, topic, partition, lag in assembly.lag.known:
+        readings.put(metrics.GROUP_LAG_RECORDS, lag.records, name, topic, partition)
+        readings.put(metrics.GROUP_LAG, lag.age_ms / 1000, name, topic, partition)
+
+
+def _links(readings: Readings, transport: GrpcTransport) -> None:
+    for link in transport.stats:
+        labels = (link.node, link.channel.name.lower())
+        readings.put(metrics.LINK_UP, link.is_up, *labels)
+        readings.put(metrics.LINK_FRAMES, link.frames, *labels)
+        readings.put(metrics.LINK_MESSAGES, link.messages, *labels)
+        readings.put(metrics.LINK_BYTES, link.bytes, *labels)
+        readings.put(metrics.LINK_DROPPED, link.dropped_frames, *labels)
+        readings.put(metrics.LINK_CONNECTS, link.connects, *labels)
+        readings.put(metrics.LINK_OVERFLOWS, link.overflows, *labels)
+        readings.put(metrics.LINK_QUEUED_PIECES, link.queued_pieces, *labels)
+        readings.put(metrics.LINK_QUEUED_BYTES, link.queued_bytes, *labels)
+
+
+def _inbound(readings: Readings, inbound: InboundStats) -> None:
+    readings.put(metrics.INBOUND_STREAMS, inbound.streams)
+    readings.put(metrics.INBOUND_REFUSED, inbound.refused_streams)
+    readings.put(metrics.INBOUND_MESSAGES, inbound.messages)
+    readings.put(metrics.INBOUND_BYTES, inbound.bytes)
+    readings.put(metrics.INBOUND_FAULTS, inbound.faults)
+    readings.put(metrics.INBOUND_STALE, inbound.stale_messages)

@@ -1,0 +1,116 @@
+"""Judges a node's health, and says why. Pure functions from a `NodeState` to a `HealthReport`.
+
+*Live* means that a restart would not help; *ready* that clients are served well here. A node that reaches no quorum
+is live and not ready: restarting it would only make things worse.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from raftmq.common.frozen import frozen
+from raftmq.node.interfaces import DiskLevel
+
+SYNC_PATIENCE_S = 10.0
+"""A write or sync that takes longer means that the disk hangs: nothing is acknowledged here meanwhile."""
+HALTED_NAMED = 3
+"""The most halted replicas that a report names."""
+
+_ROOM = {
+    DiskLevel.AMPLE: "enough on the disk",
+    DiskLevel.LOW: "LOW: no records are taken here until there is more",
+    DiskLevel.FULL: "NONE: records are neither taken nor replicated here until there is some",
+}
+
+
+@frozen
+class NodeState:
+    disk_open: bool = False
+    formed: bool = False
+    waiting: str = ""
+    """Why the node is in no cluster yet, if that is known."""
+    replicas_open: bool = False
+    controller: int | None = None
+    """The node that leads the controller, as far as this node knows."""
+    missing: str = ""
+    """If this node knows no such leader: which nodes do not answer, and what to do."""
+    removed: bool = False
+    """An operator has removed this node from the cluster."""
+    trouble: str = ""
+    """What keeps this node from its part in the cluster until an operator acts."""
+    halted: tuple[tuple[str, str], ...] = ()
+    """Replicas that take no part any more, and why: they do not come back while this process lives."""
+    serving: bool = False
+    """The node listens for clients."""
+    stopping: bool = False
+    failure: str = ""
+    """Why the process is about to end: the disk has failed, or an invariant is broken."""
+    busy_s: float = 0.0
+    """How long the present write or sync has taken so far."""
+    stalled: str = ""
+    """Why the present write has not even begun."""
+    disk: DiskLevel = DiskLevel.AMPLE
+
+
+@frozen
+class HealthReport:
+    """``findings``: (what was checked, whether it is well, details), in the order in which a node starts."""
+
+    findings: tuple[tuple[str, bool, str], ...]
+
+    @property
+    def is_well(self) -> bool:
+        return all(well for _, well, _ in self.findings)
+
+    def __str__(self) -> str:
+        """A line for each finding, then "ok" or "not ok"."""
+        lines = [f"[{'+' if well else '-'}] {name}: {details}" for name, well, details in self.findings]
+        return "\n".join([*lines, "ok" if self.is_well else "not ok", ""])
+
+
+def live(state: NodeState) -> HealthReport:
+    """Return the report for /healthz. Any answer shows that the event loop runs."""
+    return HealthReport((("process", not state.failure, state.failure or "runs"),))
+
+
+def ready(state: NodeState) -> HealthReport:
+    return HealthReport((*live(state).findings, *_readiness(state)))
+
+
+def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
+    yield "disk", state.disk_open, "open" if state.disk_open else "not open yet"
+    why = f"not in a cluster yet{': ' if state.waiting else ''}{state.waiting}"
+    if state.removed:
+        yield "cluster", False, "this node was removed: stop it, or empty its data directory and add it anew"
+    elif state.trouble:
+        yield "cluster", False, state.trouble
+    else:
+        yield "cluster", state.formed, "formed" if state.formed else why
+    if state.halted:
+        yield "replicas", False, _halted(state.halted)
+    else:
+        yield "replicas", state.replicas_open, "open" if state.replicas_open else "not open yet"
+    known = state.controller is not None
+    unknown = f"this node knows no leader of it{': ' if state.missing else ''}{state.missing}"
+    yield "controller", known, f"led by node {state.controller}" if known else unknown
+    hangs = state.busy_s > SYNC_PATIENCE_S
+    waits = f"are held back: {state.stalled}," if state.stalled else "the disk has not answered"
+    yield "writes", not hangs, f"{waits} for {state.busy_s:.0f} s" if hangs else "come through"
+    # A full disk is no reason to send clients away: they can still read, which may make room, and other nodes may have
+    # no more room.
+    yield "room", True, _ROOM[state.disk]
+    if state.stopping:
+        yield "clients", False, "the node is stopping"
+    else:
+        yield "clients", state.serving, "served" if state.serving else "not served yet"
+
+
+def _halted(halted: tuple[tuple[str, str], ...]) -> str:
+    """Name the first few halted replicas, and the reason of the first: if there are many, they mostly share the
+    reason."""
+    names = ", ".join(name for name, _ in halted[:HALTED_NAMED])
+    more = f" and {len(halted) - HALTED_NAMED} more" if len(halted) > HALTED_NAMED else ""
+    return (
+        f"halted: {names}{more} ({halted[0][1]}). Start this node with the version that the others run; "
+        "if it halts again, its disk is damaged, and 'raftmq verify' says where"
+    )

@@ -1,0 +1,141 @@
+"""The node's http port: aiohttp behind limits for clients that are slow, silent or many."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from collections.abc import Callable
+from typing import TypeAlias
+
+import structlog
+from aiohttp import web
+from aiohttp.typedefs import Handler
+
+from raftmq.errors import MessageTooLarge
+from raftmq.node.net.tcp import PortListener
+from raftmq.server.observe.port import CONNECTIONS_MAX
+
+_log = structlog.get_logger(__name__)
+_nobody = logging.Logger("http", logging.CRITICAL + 1)
+"""aiohttp would log an error for each request that cannot be read, and whoever reaches the port may send millions."""
+
+REQUEST_BYTES_MAX = 8 * 1024
+"""Of the request line, and of each header."""
+BODY_BYTES_MAX = 4 * 1024 * 1024
+"""A record that somebody types or pastes; programs with more speak gRPC."""
+REQUEST_TIMEOUT_S = 5.0
+"""For all of the head."""
+RESPONSE_TIMEOUT_S = 60.0
+IDLE_S = 75.0
+REQUESTS_MAX = 64
+"""Answered at the same time."""
+
+Connection: TypeAlias = web.RequestHandler
+
+
+async def read_body(request: web.Request, most: int, take: Callable[[int], None] = lambda size: None) -> bytes:
+    """The body of a request, of which no more than `most` bytes are read. `take`: is told how many have come. Raises
+    MessageTooLarge."""
+    data = bytearray()
+    if (request.content_length or 0) <= most:
+        async for chunk in request.content.iter_any():
+            take(len(chunk))
+            data += chunk
+            if len(data) > most:
+                break
+        else:
+            return bytes(data)
+    raise MessageTooLarge(f"the request's body has more than {most} bytes")
+
+
+async def _name_server(_request: web.Request, response: web.StreamResponse) -> None:
+    """aiohttp would name its version and Python's to everybody."""
+    response.headers["Server"] = "raftmq"
+
+
+class HttpServer:
+    """Serves `application`. `tls`: makes the context of new connections; None: plain text."""
+
+    def __init__(self, application: web.Application, tls: Callable[[], ssl.SSLContext] | None = None) -> None:
+        application.middlewares.append(self._limited)
+        application.on_response_prepare.append(_name_server)
+        self._runner = web.AppRunner(
+            application, handle_signals=False, access_log=None, logger=_nobody, keepalive_timeout=IDLE_S,
+            shutdown_timeout=0.1, max_line_size=REQUEST_BYTES_MAX, max_field_size=REQUEST_BYTES_MAX,
+        )  # fmt: skip
+        self._listener = PortListener(self._accept, tls, REQUEST_TIMEOUT_S)
+        self._silent: dict[Connection, None] = {}
+        """Connections without a request that is being answered, those that have been so for longest first."""
+        self._new: set[Connection] = set()
+        """Those that have yet to send their first request."""
+        self._answering = 0
+
+    async def start(self, host: str, port: int) -> int:
+        """Listen, and return the port. Raises OSError if the address is taken, or is no address of this machine."""
+        await self._runner.setup()
+        return await self._listener.start(host, port)
+
+    async def take(self, sockets: list[socket.socket]) -> None:
+        """Instead of `start`: serve the connections of sockets that listen already. Raises OSError."""
+        await self._runner.setup()
+        await self._listener.take(sockets)
+
+    async def renew(self) -> None:
+        """Use a new TLS context for new connections. They are accepted all the while, and open connections stay."""
+        await self._listener.renew()
+
+    async def close(self) -> None:
+        """Stop listening, and cut open connections. Idempotent."""
+        servers = self._listener.stop()
+        for connection in list(self._silent):
+            connection.force_close()
+        await self._runner.cleanup()
+        for server in servers:
+            await server.wait_closed()
+
+    def _accept(self) -> asyncio.BaseProtocol:
+        assert self._runner.server is not None, "it is set up before it listens"
+        connection = self._runner.server()
+        for ended in [silent for silent in self._silent if silent.transport is None and silent not in self._new]:
+            del self._silent[ended]
+        if len(self._silent) + self._answering >= CONNECTIONS_MAX and self._silent:
+            # A new client has something to ask. The one that has been silent for longest is the least likely to ask.
+            self._end(next(iter(self._silent)))
+        self._silent[connection] = None
+        self._new.add(connection)
+        asyncio.get_running_loop().call_later(REQUEST_TIMEOUT_S, self._expect_request, connection)
+        return connection
+
+    def _expect_request(self, connection: Connection) -> None:
+        """End a connection that has not sent its first request in time."""
+        if connection in self._new:
+            self._end(connection)
+
+    def _end(self, connection: Connection) -> None:
+        self._silent.pop(connection, None)
+        self._new.discard(connection)
+        connection.force_close()
+
+    @web.middleware
+    async def _limited(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        connection = request.protocol
+        self._silent.pop(connection, None)
+        self._new.discard(connection)
+        self._answering += 1
+        try:
+            if self._answering > REQUESTS_MAX:
+                return web.Response(status=503, text="this node answers enough others: try again\n")
+            async with asyncio.timeout(RESPONSE_TIMEOUT_S):
+                return await handler(request)
+        except web.HTTPException:
+            raise
+        except TimeoutError:
+            return web.Response(status=504, text="this took too long\n")
+        except Exception as error:  # noqa: BLE001  one page that fails must cost neither the others nor the node
+            _log.error("a page failed with a bug", path=request.path, exc_info=error)
+            return web.Response(status=500, text="this page failed; the node's log says why\n")
+        finally:
+            self._answering -= 1
+            self._silent[connection] = None

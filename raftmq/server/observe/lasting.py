@@ -1,0 +1,82 @@
+"""Counters that only grow, computed from numbers that come and go with replicas and with leaderships.
+
+Prometheus takes a falling counter for a counter that began anew at 0, and would add its whole value once more.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from raftmq.common.ids import GroupId, LogIndex, QueueId, Term
+from raftmq.core.partition.queues.group import QueueCounter as Tally
+from raftmq.node.replica.replica import Replica
+
+OUTCOMES = tuple(counter for counter in Tally if counter not in (Tally.DELIVERED, Tally.HIDDEN))
+
+Place = tuple[str, str]
+"""(topic, queue group)."""
+_Reading = tuple[Term, Mapping[QueueId, Sequence[int]]]
+"""The term of a partition's leader, and what each queue group of the partition had counted then."""
+_NOTHING = (0,) * len(Tally)
+
+
+class Sum:
+    """Sums what each replica has counted since it was opened. What a replica has counted stays in the sum when the
+    replica goes."""
+
+    def __init__(self) -> None:
+        self.total = 0
+        self._last: Mapping[GroupId, int] = {}
+
+    def read(self, counted: Mapping[GroupId, int]) -> int:
+        """Add what the present replicas have counted since the last call, and return the total."""
+        for group, count in counted.items():
+            before = self._last.get(group, 0)
+            self.total += count - before if count >= before else count
+        self._last = counted
+        return self.total
+
+
+class Outcomes:
+    """Counts what became of messages in partitions while this process led them.
+
+    A queue group's counters are replicated with the rest of its state: they are older than the process, and the next
+    leader continues them. This process counts by how much they grew from one reading of a leadership to the next.
+    """
+
+    def __init__(self) -> None:
+        self._sums: dict[Place, Counter[Tally]] = {}
+        self._last: dict[GroupId, _Reading] = {}
+        self._now: dict[GroupId, _Reading] = {}
+
+    def read(self, replica: Replica, queues: Mapping[QueueId, tuple[Place, Sequence[int]]]) -> None:
+        """Read a partition that this node leads. `queues` has the topic, the name and the counters of each queue
+        group."""
+        term = replica.node.term
+        last_term, last = self._last.get(replica.id, (None, {}))
+        # If the log has had only one leadership so far, this leadership has counted everything.
+        is_known = term in (last_term, replica.node.term_at(LogIndex(1)))
+        for queue, (name, counted) in queues.items():
+            before = last.get(queue, _NOTHING) if is_known else counted
+            sums = self._sums.setdefault(name, Counter())
+            for outcome in OUTCOMES:
+                sums[outcome] += counted[outcome] - before[outcome]
+        self._now[replica.id] = term, {queue: tuple(counted) for queue, (_, counted) in queues.items()}
+
+    def totals(self, places: Collection[Place]) -> Mapping[Place, Counter[Tally]]:
+        """End a round of readings of all partitions that this node leads, and return the sums. `places`: the queue
+        groups that still exist."""
+        self._last, self._now = self._now, {}
+        self._sums = {name: sums for name, sums in self._sums.items() if name in places}
+        return self._sums
+
+
+@dataclass(slots=True)
+class MonotonicCounters:
+    """All such counters of one process."""
+
+    terms_refused: Sum = field(default_factory=Sum)
+    clock_jumps: Sum = field(default_factory=Sum)
+    outcomes: Outcomes = field(default_factory=Outcomes)

@@ -1,0 +1,260 @@
+"""Log lines that never block the node: a bounded queue, and one thread that writes.
+
+The reader of a node's stderr may stop (a terminal on Ctrl-S, a pipe whose reader is stuck, a full disk behind it). A
+write to stderr then blocks, and the event loop must not wait for it. So lines are queued. When the queue is full, new
+lines are dropped and counted; once the sink takes lines again, a log line says how many were dropped.
+
+All that Python code of this process prints goes through the queue: structlog, the standard library's logging, and
+``sys.stderr`` itself, each line as key=value pairs. Only native code writes to the descriptor directly: its last output
+before a crash must not be lost. gRPC's native code writes much there without need, and is silenced (``cli.serving``).
+
+A line that names a Raft group also names its topic and partition, and a line about a failure says what the failure
+means (``advice``).
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import sys
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+
+import structlog
+from structlog.typing import EventDict
+
+from raftmq.common.ids import CONTROLLER_GROUP, CONTROLLER_TOPIC, GroupId, NodeId, PartitionId
+from raftmq.server.observe.advice import ADVICE
+
+QUEUE_BYTES_MAX = 4 * 1024 * 1024
+"""Some ten thousand lines: the memory that a sink may cost when it takes no lines."""
+LINE_BYTES_MAX = 64 * 1024
+"""Longer lines are cut."""
+PLACES_MAX = 10_000
+"""The most partitions whose names are remembered, for lines that come after their topic was deleted."""
+Place = tuple[str, PartitionId]
+"""A topic and its partition."""
+END_PATIENCE_S = 1.0
+"""How long the process waits at its end for a sink that does not take the last lines."""
+
+
+class LogSink:
+    """Writes lines to a descriptor, on a thread of its own. ``put`` never blocks and never fails, on any thread."""
+
+    def __init__(self, descriptor: int, bytes_max: int = QUEUE_BYTES_MAX) -> None:
+        self._descriptor = descriptor
+        self._bytes_max = bytes_max
+        self._lines: deque[bytes] = deque()
+        self._bytes = 0
+        self._changed = threading.Condition()
+        self._is_writing = False
+        self._is_closed = False
+        self._dropped = 0
+        self._untold = 0
+        self.place_of: Callable[[GroupId], Place | None] = lambda group: None
+        """Returns the partition that a group replicates. The server sets this function."""
+        self._thread = threading.Thread(target=self._write_lines, name="raftmq-log", daemon=True)
+        self._thread.start()
+
+    @property
+    def dropped(self) -> int:
+        """Lines lost so far."""
+        return self._dropped
+
+    def put(self, line: str) -> None:
+        """Queue one line, without its end; drop it if the queue is full."""
+        data = line.encode("utf-8", "replace")[:LINE_BYTES_MAX] + b"\n"
+        with self._changed:
+            if self._bytes + len(data) > self._bytes_max or self._is_closed:
+                self._dropped += 1
+                self._untold += 1
+                return
+            if self._untold:
+                self._append(self._note())
+            self._append(data)
+            self._changed.notify_all()
+
+    def flush(self, timeout_s: float) -> bool:
+        """Wait until all queued lines are written, for at most `timeout_s`. Return whether they are."""
+        with self._changed:
+            return self._changed.wait_for(lambda: not self._lines and not self._is_writing, timeout_s)
+
+    def close(self, timeout_s: float = END_PATIENCE_S) -> None:
+        """Write the queued lines within `timeout_s`, and take no more lines. Idempotent."""
+        self.flush(timeout_s)
+        with self._changed:
+            self._is_closed = True
+            self._changed.notify_all()
+
+    def _write_lines(self) -> None:
+        while (data := self._next()) is not None:
+            try:
+                while data:
+                    data = data[os.write(self._descriptor, data) :]
+            except OSError:
+                # The reader is gone for good, or the disk is full. The node goes on, and the metric counts the lost
+                # lines.
+                with self._changed:
+                    self._dropped += 1
+            with self._changed:
+                self._is_writing = False
+                self._changed.notify_all()
+
+    def _next(self) -> bytes | None:
+        """Return the next line, or a note of the lines dropped after the last one; None if the sink is closed and
+        empty."""
+        with self._changed:
+            self._changed.wait_for(lambda: self._lines or self._untold or self._is_closed)
+            if not self._lines and not self._untold:
+                return None
+            self._is_writing = True
+            if not self._lines:
+                return self._note()
+            data = self._lines.popleft()
+            self._bytes -= len(data)
+            return data
+
+    def _append(self, data: bytes) -> None:
+        self._lines.append(data)
+        self._bytes += len(data)
+
+    def _note(self) -> bytes:
+        """Return a log line with the number of dropped lines. It stands where they are missing."""
+        dropped, self._untold = self._untold, 0
+        event = "log lines were dropped: nobody took them"
+        return f"timestamp={_now()!r} level='warning' event={event!r} lines={dropped}\n".encode()
+
+
+def _now() -> str:
+    return datetime.now(UTC).isoformat().replace("+00:00", "Z")
+
+
+class _Stderr(io.TextIOBase):
+    """``sys.stderr`` on top of a sink: tracebacks of threads, warnings, ``print``."""
+
+    def __init__(self, sink: LogSink, descriptor: int, node: NodeId) -> None:
+        self._sink = sink
+        self._descriptor = descriptor
+        self._node = node
+        self._rest = ""
+        self._lock = threading.Lock()
+
+    def writable(self) -> bool:
+        return True
+
+    def fileno(self) -> int:
+        """Return the descriptor for ``faulthandler``, which writes to it when Python code no longer runs."""
+        return self._descriptor
+
+    def write(self, text: str) -> int:
+        with self._lock:
+            *lines, self._rest = (self._rest + text).split("\n")
+        for line in lines:
+            self._queue_line(line)
+        return len(text)
+
+    def _queue_line(self, line: str) -> None:
+        """Queue a line without structlog, which may be what fails."""
+        if line.strip():
+            self._sink.put(f"timestamp={_now()!r} level='error' node={self._node} event={line!r} logger='stderr'")
+
+    def flush(self) -> None:
+        with self._lock:
+            rest, self._rest = self._rest, ""
+        if rest:
+            self._queue_line(rest)
+
+
+class _Logger:
+    """The logger that structlog calls with each finished line."""
+
+    def __init__(self, sink: LogSink) -> None:
+        self.debug = self.info = self.warning = self.error = self.critical = self.msg = sink.put
+
+
+class _Handler(logging.Handler):
+    """The standard library's logging (asyncio, gRPC) as lines of structlog."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        log = structlog.get_logger(record.name)
+        log.log(record.levelno, record.getMessage(), logger=record.name, exc_info=record.exc_info)
+
+
+@contextmanager
+def logging_to(descriptor: int, node: NodeId) -> Iterator[LogSink]:
+    """Send all log lines of this process to `descriptor`, and name the node in each, for the time of a block."""
+    sink = LogSink(descriptor)
+    before, handler = (sys.stderr, structlog.get_config()), _Handler(logging.WARNING)
+    sys.stderr = _Stderr(sink, descriptor, node)
+    logging.getLogger().addHandler(handler)
+    structlog.configure(
+        processors=_processors(node, sink),
+        logger_factory=lambda *_: _Logger(sink),
+        cache_logger_on_first_use=True,
+    )
+    try:
+        yield sink
+    finally:
+        logging.getLogger().removeHandler(handler)
+        sys.stderr.flush()
+        sys.stderr = before[0]
+        structlog.configure(**before[1])
+        sink.close()
+
+
+class _Places:
+    """Puts the topic and the partition into lines that name a group."""
+
+    def __init__(self, sink: LogSink) -> None:
+        self._sink = sink
+        self._known: OrderedDict[int, Place] = OrderedDict()
+
+    def __call__(self, _logger: object, _method: str, event: EventDict) -> EventDict:
+        group = event.get("group")
+        if isinstance(group, int) and event.get("topic") is None:
+            if group == CONTROLLER_GROUP:
+                event["topic"] = CONTROLLER_TOPIC
+            else:
+                event["topic"], event["partition"] = self._place(GroupId(group)) or ("?", "?")
+        return event
+
+    def _place(self, group: GroupId) -> Place | None:
+        """Return the topic and partition of a group, even if the topic was deleted a moment ago."""
+        partition = self._sink.place_of(group)
+        if partition is None:
+            return self._known.get(group)
+        self._known[group] = partition
+        if len(self._known) > PLACES_MAX:
+            self._known.popitem(last=False)
+        return partition
+
+
+def with_advice(_logger: object, method: str, event: EventDict) -> EventDict:
+    """Add to a line about a failure what the failure means, and what to do."""
+    if method not in ("debug", "info") and event.get("event") in ADVICE:
+        event["advice"] = ADVICE[event["event"]]
+    return event
+
+
+def _processors(node: NodeId, sink: LogSink) -> list[structlog.typing.Processor]:
+    def with_node(_logger: object, _method: str, event: EventDict) -> EventDict:
+        if "node" in event:
+            event["peer"] = event.pop("node")  # ``node`` is the node that writes the line
+        event["node"] = node
+        return event
+
+    return [
+        with_node,
+        _Places(sink),
+        with_advice,
+        structlog.processors.add_log_level,
+        structlog.processors.TimeStamper(fmt="iso", utc=True),
+        structlog.processors.format_exc_info,
+        structlog.processors.KeyValueRenderer(
+            key_order=["timestamp", "level", "node", "event", "topic", "partition", "group", "term"], drop_missing=True
+        ),
+    ]

@@ -1,0 +1,92 @@
+"""The parts of a node that its metrics and health are read from, as they come up."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from raftmq.common.ids import CONTROLLER_GROUP
+from raftmq.common.tls.node import PLAIN_TEXT, Security
+from raftmq.config import NodeConfig
+from raftmq.node.assembly import NodeCore
+from raftmq.node.controller.formation import Formation
+from raftmq.node.interfaces import DiskLevel, StoreIdentity
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.replica.driver import Driver
+from raftmq.node.replica.resources import SpaceWatch
+from raftmq.node.transport.server import PeerServer
+from raftmq.node.transport.transport import GrpcTransport
+from raftmq.server.observe.health import NodeState, ready
+from raftmq.server.observe.lasting import MonotonicCounters
+
+if TYPE_CHECKING:
+    from raftmq.protocols.amqp.vhost import VirtualHost
+    from raftmq.protocols.sqs.context import Parts as SqsParts
+
+
+@dataclass(slots=True)
+class NodeParts:
+    """Filled in by the node while it starts; a part that is None does not exist yet. Read on the event loop only."""
+
+    config: NodeConfig
+    counts: CallCounts
+    lines_dropped: Callable[[], int] = lambda: 0
+    """Log lines lost so far."""
+    security: Security = PLAIN_TEXT
+    identity: StoreIdentity | None = None
+    formation: Formation | None = None
+    waiting: str = ""
+    assembly: NodeCore | None = None
+    driver: Driver | None = None
+    space: SpaceWatch | None = None
+    transport: GrpcTransport | None = None
+    peers: PeerServer | None = None
+    amqp: VirtualHost | None = None
+    sqs: SqsParts | None = None
+    is_serving: bool = False
+    is_stopping: bool = False
+    failure: str = ""
+    lasting: MonotonicCounters = field(default_factory=MonotonicCounters)
+
+    @property
+    def busy_s(self) -> float:
+        """How long the present write or sync has taken so far; 0 if there is none."""
+        since = None if self.driver is None else self.driver.stats.busy_since
+        return 0.0 if since is None else time.monotonic() - since
+
+    def state(self) -> NodeState:
+        controller = None if self.assembly is None else self.assembly.controller.controller()
+        return NodeState(
+            disk_open=self.identity is not None,
+            formed=self.formation is not None,
+            waiting=self.waiting,
+            replicas_open=self.assembly is not None,
+            controller=None if controller is None else controller[0],
+            missing="" if self.assembly is None else self.assembly.missing,
+            serving=self.is_serving,
+            removed=self.assembly is not None and self.assembly.is_removed,
+            trouble="" if self.assembly is None else self.assembly.trouble,
+            halted=() if self.assembly is None else tuple(_halted(self.assembly)),
+            stopping=self.is_stopping,
+            failure=self.failure,
+            busy_s=self.busy_s,
+            stalled="" if self.driver is None else self.driver.stats.stalled,
+            disk=DiskLevel.AMPLE if self.space is None else self.space.level,
+        )
+
+    def unready(self) -> list[str]:
+        """Return what keeps this node from serving clients well, as /readyz shows it; empty if nothing does."""
+        return [f"{name}: {details}" for name, well, details in ready(self.state()).findings if not well]
+
+
+def _halted(assembly: NodeCore) -> Iterator[tuple[str, str]]:
+    """Yield the names of halted replicas, and why they are halted."""
+    topics = assembly.controller.image.groups
+    is_given_up = bool(assembly.recovery.trouble)  # then all are halted, and no restart helps
+    for number, group in sorted(assembly.replicas.groups.items()):
+        if group.halted is not None and not is_given_up:
+            topic, partition = topics.get(number, ("", 0))
+            unnamed = "the cluster's metadata" if number == CONTROLLER_GROUP else f"group {number}"
+            yield f"{topic}/{partition}" if topic else unnamed, group.halted

@@ -1,0 +1,1 @@
+"""Tools that test raftmq's guarantees: the deterministic simulator, chaos experiments and history checkers."""

@@ -1,0 +1,84 @@
+"""What faults may touch: the processes, the proxies, the shims, and who leads what."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from raftmq.client import Client
+from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.frames import Frames
+from raftmq.testing.chaos.observer import Observer
+from raftmq.testing.chaos.plans import One, Some
+from raftmq.testing.chaos.proxies import Proxies
+from raftmq.testing.chaos.shim import Shim
+from raftmq.testing.chaos.topology import Topology
+from raftmq.testing.chaos.workers import WorkerProcesses
+from raftmq.testing.history.launcher import Processes
+
+TOPIC = "records"
+"""The topic of the load."""
+
+
+@dataclass(frozen=True)
+class Capabilities:
+    """What this machine cannot do, each with the reason; empty where it can. Known before any node is started."""
+
+    why_no_proxies: str = ""
+    why_no_shims: str = ""
+    why_no_disks: str = ""
+    """Nodes' directories on small file systems of their own."""
+
+
+@dataclass
+class RunContext:
+    """One run's world. ``proxies`` is None where there are none; ``shims`` and ``frames`` are empty unless a fault
+    needs them.
+    """
+
+    folder: Path
+    topology: Topology
+    processes: Processes
+    observer: Observer
+    admin: Client
+    """Goes past the proxies."""
+    proxies: Proxies | None
+    shims: Mapping[NodeId, Shim]
+    frames: Mapping[NodeId, Frames]
+    means: Capabilities
+    rng: random.Random
+    python: str
+    worker_processes: WorkerProcesses
+    given_up: set[NodeId] = field(default_factory=set)
+    """Nodes that a fault has damaged so that they refuse to run: they are not expected back."""
+
+    @property
+    def nodes(self) -> tuple[NodeId, ...]:
+        return self.topology.nodes
+
+    def data_directory(self, node: int) -> Path:
+        return self.topology.config.node(node).data_directory
+
+    def choose(self, target: One | Some) -> tuple[NodeId, ...]:
+        """The nodes that a target means now. Where there is no leader, any node stands for it."""
+        if isinstance(target, int):
+            return (NodeId(target),)
+        if target == "all":
+            return self.nodes
+        leader = self._leader(TOPIC)
+        others = tuple(node for node in self.nodes if node != leader)
+        if target == "leader":
+            return (leader,)
+        if target == "controller":
+            return (self._leader(""),)
+        if target == "follower":
+            return (self.rng.choice(others),)
+        if target == "majority":
+            count = len(self.nodes) // 2 + 1
+            return tuple(sorted([leader, *self.rng.sample(others, count - 1)]))
+        return (self.rng.choice(self.nodes),)
+
+    def _leader(self, topic: str) -> NodeId:
+        return self.observer.leader(topic, 0) or self.rng.choice(self.nodes)

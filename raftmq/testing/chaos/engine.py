@@ -1,0 +1,396 @@
+"""One run of one experiment, from an empty folder to a verdict."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from raftmq.common.ids import NodeId
+from raftmq.config import dump
+from raftmq.errors import RaftmqError
+from raftmq.testing.chaos import disks, faults, observer, proxies, readout, shim, topology, workloads
+from raftmq.testing.chaos.arena import TOPIC, Capabilities, RunContext
+from raftmq.testing.chaos.experiment import AmqpClients, Experiment, KafkaClients, Occurrence, SqsClients, schedule
+from raftmq.testing.chaos.faults.base import Fault, Layered, Shimmed
+from raftmq.testing.chaos.frames import Frames
+from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.observer import Observer, direct_client
+from raftmq.testing.chaos.plans import DiskFull, PowerCut
+from raftmq.testing.chaos.proxies import Proxies
+from raftmq.testing.chaos.shim import Shim
+from raftmq.testing.chaos.topology import Launch, Launcher, Topology
+from raftmq.testing.chaos.verdict import (
+    EXPERIMENT_FILE,
+    FAULTS_FILE,
+    HISTORY_FILE,
+    RUN_FILE,
+    VERDICT_FILE,
+    Level,
+    Verdict,
+    judge,
+)
+from raftmq.testing.chaos.workers import WorkerProcesses
+from raftmq.testing.chaos.workloads.base import Load
+from raftmq.testing.history.history import History
+from raftmq.testing.history.launcher import Processes
+from raftmq.testing.history.recording import Recorder, load
+
+DRAIN_SECONDS = 90.0
+"""Longer than any delivery timeout: by then every send has its answer."""
+START_SECONDS = 60.0
+ATTEMPTS, ANEW_SECONDS = 3, 10.0
+"""So often, and for so long, it is tried to bring a cluster up whose nodes end at once."""
+MEASURED_AT_S = 1.9
+TOPIC_TIMEOUT_MS = 30_000
+
+
+@dataclass(frozen=True)
+class Settings:
+    folder: Path
+    seed: int
+    python: str
+    launch: Launch
+
+
+async def run(experiment: Experiment, settings: Settings, view: View) -> tuple[Verdict, History]:
+    """Run it, and leave everything in the folder. Whatever goes wrong, there is a verdict in the end; only who cancels
+    it has none.
+    """
+    folder = settings.folder
+    folder.mkdir(parents=True)
+    _write_json(folder / EXPERIMENT_FILE, experiment.model_dump(mode="json"))
+    _write_json(folder / RUN_FILE, {"seed": settings.seed})
+    fault_log: list[dict[str, Any]] = []
+    left = ""
+    history, begun = Recorder(folder / HISTORY_FILE), False
+    try:
+        async with AsyncExitStack() as stack:
+            means = _means(experiment, folder, stack)
+            if reasons := _missing(experiment, means):
+                return _end(folder, Verdict(experiment.name, Level.UNAVAILABLE, tuple(reasons)), History())
+            view.recorder = stack.enter_context(history)
+            try:
+                arena = await _come_up(experiment, settings, means, view, stack)
+                begun = True
+                await _Run(experiment, settings.seed, arena, history, view, fault_log).run()
+            except Exception as error:  # noqa: BLE001  whatever it is, nothing was shown: a slow machine, a bug
+                began = "the run broke off" if begun else "the cluster did not come up"
+                view.note(f"{began}: {_said(error)}")
+                history.write("broken", message=f"{began}: {_said(error)}")
+            except asyncio.CancelledError:
+                history.write("broken", message="the run was interrupted")  # for `raftmq chaos check`
+                raise
+    except Exception as error:  # noqa: BLE001  what was set up cannot be taken down: the next run may not be alone
+        left = f"the run could not be ended: {_said(error)}"
+    finally:
+        (folder / FAULTS_FILE).write_text("".join(json.dumps(entry) + "\n" for entry in fault_log))
+    try:
+        events = await asyncio.to_thread(load, folder / HISTORY_FILE)
+        view.note(f"judge {events.events:,} events")
+        verdict = await asyncio.to_thread(judge, experiment, events, fault_log)
+    except Exception as error:  # noqa: BLE001  a check with a bug: `raftmq chaos check` shows where
+        reason = f"the history cannot be judged: {_said(error)}"
+        verdict = Verdict(experiment.name, Level.INVALID, (reason,))
+        events = History()
+    if left:
+        level = Level.INVALID if verdict.level is Level.PASS else verdict.level
+        verdict = replace(verdict, level=level, reasons=(*verdict.reasons, left))
+    return _end(folder, verdict, events)
+
+
+def _end(folder: Path, verdict: Verdict, events: History) -> tuple[Verdict, History]:
+    _write_json(folder / VERDICT_FILE, verdict.as_json())
+    return verdict, events
+
+
+def _said(error: Exception) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+def _means(experiment: Experiment, folder: Path, stack: AsyncExitStack) -> Capabilities:
+    """What this machine can do. File systems that are needed are mounted for it."""
+    built = topology.build(experiment.cluster, folder, proxied=proxies.why_missing() is None)
+    return Capabilities(
+        why_no_proxies=proxies.why_missing() or "",
+        why_no_shims=shim.why_missing() or "",
+        why_no_disks=_mount_disks(experiment, built, stack),
+    )
+
+
+def _missing(experiment: Experiment, means: Capabilities) -> list[str]:
+    reasons = [(fault.fault, faults.kind(fault, means).available(fault, means)) for fault in experiment.faults]
+    tls = experiment.cluster.tls
+    loads = [(plan.workload, workloads.why_unavailable(plan, tls=tls)) for plan in experiment.workloads]
+    found = dict.fromkeys([*reasons, *loads])
+    return [f"{name}: {reason}" for name, reason in found if reason]
+
+
+def _mount_disks(experiment: Experiment, built: Topology, stack: AsyncExitStack) -> str:
+    """Give a file system of its own to every node that needs one. Returns why that cannot be done, or ""."""
+    powered = any(isinstance(plan, PowerCut) for plan in experiment.faults)
+    filled = {plan.target for plan in experiment.faults if isinstance(plan, DiskFull)}
+    for node in built.nodes if powered else sorted(filled):
+        directory = built.config.node(node).data_directory
+        if reason := (disks.mount_image if powered else disks.mount_small)(directory):
+            return reason
+        stack.callback(disks.unmount, directory)
+    return ""
+
+
+async def _come_up(
+    experiment: Experiment, settings: Settings, means: Capabilities, view: View, stack: AsyncExitStack
+) -> RunContext:
+    """The cluster. It is tried again, on other ports, where a node ends at once: another process may have taken one."""
+    gives_up = asyncio.get_running_loop().time() + ANEW_SECONDS
+    apart, proxied = workloads.process_names(experiment.workloads), not means.why_no_proxies
+    kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)
+    amqp = any(isinstance(plan, AmqpClients) for plan in experiment.workloads)
+    sqs = any(isinstance(plan, SqsClients) for plan in experiment.workloads)
+    for left in range(ATTEMPTS, 0, -1):
+        built = topology.build(
+            experiment.cluster, settings.folder, proxied=proxied, workers=apart, kafka=kafka, amqp=amqp, sqs=sqs
+        )
+        try:
+            return await stack.enter_async_context(_arena(experiment, settings, built, means, view))
+        except Exception as error:
+            if left == 1 or asyncio.get_running_loop().time() > gives_up:
+                raise
+            view.note(f"once more, on other ports: {error}")
+    raise AssertionError("the last attempt returns or raises")
+
+
+async def _ready(processes: Processes) -> None:
+    """Until all nodes are up. Raises an error as soon as one of them has ended."""
+    ready = asyncio.create_task(processes.wait_ready(timeout=START_SECONDS))
+    while not ready.done():
+        await asyncio.wait({ready}, timeout=0.1)
+        ended = [node for node in processes.nodes if processes.pid(node) is None]
+        if ended and not ready.done():
+            ready.cancel()
+            said = processes.log_file(ended[0]).read_text(errors="replace").rstrip().rpartition("\n")[2]
+            raise OSError(f"node {ended[0]} ended at its start: {said[:300]}")
+    ready.result()
+
+
+@asynccontextmanager
+async def _arena(
+    experiment: Experiment, settings: Settings, built: Topology, means: Capabilities, view: View
+) -> AsyncIterator[RunContext]:
+    """The cluster, up and settled, with everything around it; taken down again whatever happens."""
+    folder = settings.folder
+    launcher = Launcher(folder / "launch", settings.python)
+    shims, layers = _attach(experiment, built.nodes, folder / "launch", launcher, means)
+    config_file = folder / "cluster.yml"
+    config_file.write_text(dump(built.config))
+    processes = settings.launch(built.config, config_file=config_file, python=str(launcher.path))
+    ports = {NodeId(node.id): node.client_port for node in built.config.nodes}
+    async with AsyncExitStack() as stack:
+        server: Proxies | None = None
+        if built.routes:
+            server = await Proxies.start(built.routes, folder / "toxiproxy.log")
+            stack.push_async_callback(server.stop)
+        view.note(f"toxiproxy-server {server.version}" if server else f"no proxies: {means.why_no_proxies}")
+        for node in built.nodes:
+            stack.push_async_callback(processes.kill, node)
+        for node in built.nodes:
+            await processes.start(node)
+        await _ready(processes)
+        admin = await stack.enter_async_context(direct_client(ports, dict(built.routes.values()), built.tls))
+        assert view.recorder is not None
+        view.observer = Observer(ports, admin, view.recorder, processes.pid, built.tls)
+        stack.push_async_callback(view.observer.stop)
+        yield RunContext(
+            folder=folder, topology=built, processes=processes, observer=view.observer, admin=admin,
+            proxies=server, shims=shims, frames=layers, means=means, rng=random.Random(settings.seed),
+            python=settings.python, worker_processes=WorkerProcesses(built, folder / HISTORY_FILE, settings.python),
+        )  # fmt: skip
+
+
+def _attach(
+    experiment: Experiment, nodes: tuple[NodeId, ...], directory: Path, launcher: Launcher, means: Capabilities
+) -> tuple[dict[NodeId, Shim], dict[NodeId, Frames]]:
+    """What every node is started with, where a fault needs it: the preloaded library, and the layer around messages."""
+    shims: dict[NodeId, Shim] = {}
+    layers: dict[NodeId, Frames] = {}
+    here = directory.resolve()
+    kinds = [faults.kind(plan, means) for plan in experiment.faults]
+    if any(issubclass(kind, Shimmed) for kind in kinds):
+        library = shim.build(here)
+        keeps = any(kind.keeps_synced for kind in kinds)
+        shims = {node: Shim(library, here / f"{node}.cells", keeps_synced=keeps) for node in nodes}
+    if any(issubclass(kind, Layered) for kind in kinds):
+        layers = {node: Frames(here / f"{node}.frames", create=True) for node in nodes}
+    for node in nodes:
+        launcher.set(node, [line for it in (shims.get(node), layers.get(node)) if it for line in it.environment])
+    return shims, layers
+
+
+@dataclass
+class _Run:
+    """Load, faults, settling, the last reading."""
+
+    experiment: Experiment
+    seed: int
+    arena: RunContext
+    recorder: Recorder
+    view: View
+    log: list[dict[str, Any]]
+    """Where every fault writes what became of it, also where the run breaks off."""
+
+    async def run(self) -> None:
+        experiment, arena = self.experiment, self.arena
+        await arena.admin.admin.create_topic(
+            TOPIC, partitions=experiment.cluster.partitions, retention_bytes=experiment.cluster.retention_bytes,
+            amqp_settings=workloads.amqp_settings(experiment.workloads, TOPIC), timeout_ms=TOPIC_TIMEOUT_MS,
+        )  # fmt: skip
+        await asyncio.to_thread(workloads.sqs.prepare, arena.topology.sqs_endpoints)
+        self.recorder.begin()
+        arena.observer.start()
+        watching = asyncio.create_task(observer.watch_machine(arena.processes, self.recorder), name="strain")
+        bootstrap = ",".join(str(arena.topology.config.node(node).client_address) for node in arena.nodes)
+        load = Load(
+            bootstrap, TOPIC, experiment.cluster.partitions, self.recorder, worker_processes=arena.worker_processes,
+            tls=arena.topology.tls, kafka_bootstrap=arena.topology.kafka_addresses,
+            amqp_addresses=arena.topology.amqp_addresses, sqs_endpoints=arena.topology.sqs_endpoints,
+        )  # fmt: skip
+        try:
+            await self._under_load(load)
+            watching.cancel()
+            await self._last_reading(load)
+        finally:
+            watching.cancel()
+            # Done by now, unless it broke off.
+            tasks = *load.tasks, *load.working, *load.endless
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(watching, *tasks, return_exceptions=True)
+
+    async def _under_load(self, load: Load) -> None:
+        experiment, arena, view = self.experiment, self.arena, self.view
+        # Processes first: on a busy machine they take seconds, and what came meanwhile would lie before them for long.
+        for is_apart in (True, False):
+            for number, plan in enumerate(experiment.workloads):
+                if getattr(plan, "processes", False) is is_apart:
+                    workloads.start(plan, load, number, self.seed)
+            await arena.worker_processes.wait_begun(workloads.process_names(experiment.workloads))
+        # Connections are made by then, and nothing is broken yet.
+        begins = [occurrence.begin for occurrence in schedule(experiment.faults, experiment.duration, self.seed)]
+        asyncio.get_running_loop().call_later(
+            min([MEASURED_AT_S, *begins]), observer.write_resources, arena.processes, self.recorder
+        )
+        view.ends_s = self.recorder.now_us / 1e6 + experiment.duration + experiment.settle
+        view.phase = "load and faults"
+        view.note(f"load begins; seed {self.seed}")
+        try:
+            await self._inject_all()
+            view.phase = "load, all healed"
+            view.note("all healed; the load goes on")
+            await asyncio.sleep(experiment.settle)
+        finally:
+            load.stopping.set()
+        view.phase = "settling what is under way"
+        await self._drain(load)
+        await arena.observer.stop()
+
+    async def _last_reading(self, load: Load) -> None:
+        self.view.phase = "the last reading"
+        self.view.note("wait until replicas are equal, and read everything")
+        for message, late in await readout.read_out(self.arena, load):
+            self._amiss(message, late=late)
+        observer.write_resources(self.arena.processes, self.recorder)
+
+    async def _drain(self, load: Load) -> None:
+        """Until everything has its outcome, or has had far more time than any of it is given; then until those who work
+        have done all there is, and consumers have it.
+        """
+        stuck: set[asyncio.Task[None]] = set()
+        if load.tasks:
+            _, stuck = await asyncio.wait(load.tasks, timeout=DRAIN_SECONDS)
+        for task in stuck:
+            self._amiss(f"{task.get_name()} had no answer {DRAIN_SECONDS:.0f} s after the load", late=True)
+        await readout.wait_drained(self.arena, load)
+        await _end_all(load.working)
+        await readout.wait_consumed(self.arena, load)
+        await _end_all([*load.tasks, *load.endless])
+
+    def _amiss(self, message: str, *, late: bool) -> None:
+        self.view.note(message)
+        self.recorder.write("amiss", message=message, late=late)
+
+    async def _inject_all(self) -> None:
+        """Every occurrence of the schedule at its time; returns when the load's time is over and all is healed."""
+        began = asyncio.get_running_loop().time()
+        occurrences = schedule(self.experiment.faults, self.experiment.duration, self.seed)
+        tasks = [
+            asyncio.create_task(self._occur(number, occurrence, began)) for number, occurrence in enumerate(occurrences)
+        ]
+        try:
+            await asyncio.sleep(self.experiment.duration)
+            if tasks:
+                await asyncio.gather(*tasks)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _occur(self, number: int, occurrence: Occurrence, began: float) -> None:
+        loop = asyncio.get_running_loop()
+        await asyncio.sleep(began + occurrence.begin - loop.time())
+        fault = faults.kind(occurrence.plan, self.arena.means)(occurrence.plan, self.arena)
+        now_s = self.recorder.now_us / 1e6
+        entry: dict[str, Any] = {
+            "fault": number, "injected_s": now_s, "name": fault.title, "means": fault.means, "healed_s": now_s,
+            "fired": False, "violation": "", "evidence": {},
+        }  # fmt: skip
+        self.log.append(entry)
+        self.recorder.write("fault", type="inject", fault=number, name=fault.title)
+        self.view.active[number] = fault.title
+        try:
+            await self._attempt(fault.inject(), entry)
+            self.view.active[number] = fault.title
+            self.view.note(fault.title)
+            await asyncio.sleep(began + occurrence.end - loop.time())
+        finally:
+            # Where the run is broken off, too: what was done to processes and proxies is taken back.
+            await asyncio.shield(self._attempt(fault.heal(), entry))
+            self._healed(number, fault, entry)
+
+    async def _attempt(self, step: Any, entry: dict[str, Any]) -> None:
+        """A fault that cannot be done makes the run invalid; it does not end it."""
+        try:
+            await step
+        except Exception as error:  # noqa: BLE001  the fault's log says what it was
+            entry["error"] = _said(error)
+
+    def _healed(self, number: int, fault: Fault[Any], entry: dict[str, Any]) -> None:
+        self.view.active.pop(number, None)
+        self.recorder.write("fault", type="heal", fault=number, name=fault.title)
+        proof = fault.proof
+        entry |= {
+            "name": fault.title,
+            "means": fault.means,
+            "healed_s": self.recorder.now_us / 1e6,
+            "fired": proof.fired and "error" not in entry,
+            "violation": proof.violation,
+            "evidence": proof.evidence,
+        }
+        self.view.note(f"healed: {fault.title}" + ("" if entry["fired"] else "  (it did not fire)"))
+
+
+async def _end_all(tasks: Sequence[asyncio.Task[None]]) -> None:
+    """Those that have not ended are cancelled. Raises what is no error of raftmq."""
+    for task in tasks:
+        task.cancel()
+    for result in await asyncio.gather(*tasks, return_exceptions=True):
+        if isinstance(result, Exception) and not isinstance(result, RaftmqError):
+            raise result  # a workload with a bug must not pass for a quiet one
+
+
+def _write_json(path: Path, content: object) -> None:
+    path.write_text(json.dumps(content, indent=1, default=str) + "\n")

@@ -1,0 +1,138 @@
+"""Clients that are slow, die, sleep, or lose the cluster. The nodes have no fault."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Sequence
+from dataclasses import asdict
+from typing import NamedTuple
+
+import grpc
+import grpc.aio
+
+from raftmq.common.tls.client import open_channel
+from raftmq.testing.chaos.arena import TOPIC, Capabilities
+from raftmq.testing.chaos.faults import network, probe
+from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned
+from raftmq.testing.chaos.faults.network import LOOK_SECONDS, answering, owned, proxies_of
+from raftmq.testing.chaos.faults.processes import are_gone, stopped
+from raftmq.testing.chaos.plans import SlowConsumers, StrikeWorkers
+from raftmq.testing.chaos.proxies import Toxic
+from raftmq.testing.chaos.workers import Worker
+from raftmq.v1 import broker_pb2, broker_pb2_grpc
+
+ALL = 2**40
+"""Credit for more than there will ever be: only the connection's own window holds the node back."""
+FIRST_SECONDS = 20.0
+
+
+class _Subscribed(NamedTuple):
+    call: grpc.aio.StreamStreamCall  # type: ignore[type-arg]
+    partition: int
+    next_offset: int
+
+
+class SlowConsumersFault(Fault[SlowConsumers]):
+    """They speak by the generated stubs, because the client library asks only for what it takes. Proof: how far the
+    ends of the partitions were, when it was over, beyond what each of them had taken.
+    """
+
+    words = "{plan.consumers} consumers that do not read"
+    means = "subscriptions that are not read"
+    _channels: Sequence[grpc.aio.Channel] = ()
+    _begun: Sequence[_Subscribed] = ()
+
+    async def inject(self) -> None:
+        config, partitions = self.arena.topology.config, await self.arena.admin.list_offsets(TOPIC)
+        addresses = itertools.cycle(str(config.node(node).client_address) for node in self.arena.nodes)
+        # A pool of its own: else all of them would be one connection.
+        options = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
+        tls = self.arena.topology.tls
+        self._channels = [open_channel(next(addresses), tls, options) for _ in range(self.plan.consumers)]
+        chosen = itertools.cycle(bounds.partition for bounds in partitions)
+        begun = await asyncio.gather(
+            *(_take_one(channel, next(chosen)) for channel in self._channels), return_exceptions=True
+        )
+        self._begun = [one for one in begun if isinstance(one, _Subscribed)]
+        self.proof.evidence["began"] = len(self._begun)
+        if not self._begun:
+            raise NotAsPlanned(f"no subscription began: {begun[0]!r}")
+
+    async def heal(self) -> None:
+        if self._channels:
+            ends = {bounds.partition: bounds.high_watermark for bounds in await self.arena.admin.list_offsets(TOPIC)}
+            behind = [ends[one.partition] - one.next_offset for one in self._begun]
+            self.proof.evidence["records_not_taken_each"] = [min(behind, default=0), max(behind, default=0)]
+            self.proof.evidence["ended_by_the_node"] = sum(one.call.done() for one in self._begun)
+            self.proof.fired = bool(behind) and min(behind) > 0
+        for channel in self._channels:
+            await channel.close(grace=None)
+
+
+async def _take_one(channel: grpc.aio.Channel, partition: int) -> _Subscribed:
+    """Subscribe with endless credit, take one answer, and leave the rest."""
+    call = broker_pb2_grpc.BrokerStub(channel).Subscribe()  # type: ignore[call-arg]
+    subscription = broker_pb2.Subscription(topic=TOPIC, partition=partition, offset=0)
+    await call.write(broker_pb2.SubscribeRequest(subscription=subscription, records=ALL, bytes=ALL))
+    async with asyncio.timeout(FIRST_SECONDS):
+        first = await call.read()
+    if not isinstance(first, broker_pb2.SubscribeResponse):
+        raise NotAsPlanned("the subscription ended at once")
+    return _Subscribed(call, partition, first.next_offset)
+
+
+# -- workers of queues and groups --------------------------------------------------------------------------------------
+
+
+class StrikeWorkersFault(Fault[StrikeWorkers]):
+    """Proof: what the kernel says of the processes; of a cut, a probe through one of their links."""
+
+    _struck: tuple[Worker, ...] = ()
+    _toxics: tuple[Toxic, ...] = ()
+
+    @classmethod
+    def available(cls, plan: StrikeWorkers, means: Capabilities) -> str:
+        return means.why_no_proxies if plan.manner == "cut" else ""
+
+    @property
+    def title(self) -> str:
+        verb = {"kill": "kill", "pause": "pause", "cut": "cut off"}[self.plan.manner]
+        return f"{verb} {', '.join(worker.name for worker in self._struck) or f'{self.plan.count} workers'}"
+
+    async def inject(self) -> None:
+        running = [worker for worker in self.arena.worker_processes.workers.values() if worker.pid is not None]
+        if len(running) < self.plan.count:
+            raise NotAsPlanned(f"only {len(running)} workers run")
+        self._struck = tuple(self.arena.rng.sample(running, self.plan.count))
+        pids = {worker.name: worker.pid for worker in self._struck}
+        self.proof.evidence["processes"] = pids
+        if self.plan.manner == "cut":
+            await self._cut()
+        elif self.plan.manner == "kill":
+            await asyncio.gather(*(worker.kill() for worker in self._struck))
+            self.proof.fired = are_gone(pids.values())
+        else:
+            for struck in self._struck:
+                struck.pause()
+            states = self.proof.evidence["states"] = await stopped(pids)
+            self.proof.fired = set(states.values()) == {"T"}
+
+    async def _cut(self) -> None:
+        proxies = proxies_of(self.arena)
+        names = [link for worker in self._struck for link in self.arena.worker_processes.links(worker.name)]
+        port, before = await answering(self.arena, names, pings=1)
+        self._toxics = owned(network.black_hole((name, way) for name in names for way in (network.UP, network.DOWN)))
+        await proxies.add(self._toxics)
+        during = await probe.look(port, LOOK_SECONDS, tls=self.arena.topology.tls)
+        self.proof.evidence |= {"before": asdict(before), "during": asdict(during)}
+        self.proof.fired = before.answered_ms is not None and during.connected and during.answered_ms is None
+
+    async def heal(self) -> None:
+        if self.arena.proxies is not None:
+            await self.arena.proxies.remove(self._toxics)
+        for worker in self._struck:
+            if self.plan.manner == "kill":
+                worker.revive()
+            elif self.plan.manner == "pause":
+                worker.resume()

@@ -1,0 +1,261 @@
+"""Faults of the cluster as a whole: a second process under a node's name, leaders that never stay, replicas that move,
+and a node that is away until no other has the records any more from which it would go on.
+
+Proof of a move: operations that the cluster says are done. Proof of an outlived node: the logs of all others begin
+behind what it had, and it says that it has fetched a snapshot."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from collections import Counter
+from collections.abc import Mapping
+
+from raftmq.client.types import OperationDescription
+from raftmq.common.ids import NodeId
+from raftmq.config import dump
+from raftmq.errors import RaftmqError
+from raftmq.testing.chaos.arena import TOPIC, RunContext
+from raftmq.testing.chaos.faults.base import Fault, Layered, NotAsPlanned, until
+from raftmq.testing.chaos.faults.messages import SilenceFault
+from raftmq.testing.chaos.faults.network import CutFault
+from raftmq.testing.chaos.faults.processes import KillFault
+from raftmq.testing.chaos.plans import Cut, DrainNode, Kill, LeaderStorm, MoveReplicas, Outlive, Twin
+
+TWIN_HOST = "127.0.0.2"
+STARTS_SECONDS = 15
+
+
+class TwinFault(Fault[Twin]):
+    """The twin has the same cluster.yml but for what it binds, so that its seed is the cluster's own. Proof: it runs,
+    and says what it waits for. It must never serve: that would be a second node with one id.
+    """
+
+    words = "a twin of {where}"
+    means = "a second process"
+    _process: subprocess.Popen[bytes] | None = None
+
+    async def inject(self) -> None:
+        (node,) = self.targets = self.arena.choose(self.plan.target)
+        self._directory = self.arena.folder / f"twin-{node}"
+        self._directory.mkdir(exist_ok=True)
+        config = self.arena.topology.config
+        nodes = tuple(
+            each.model_copy(update={"bind": TWIN_HOST, "data": self._directory.resolve() / "data"})
+            if each.id == node
+            else each
+            for each in config.nodes
+        )
+        file = self._directory / "cluster.yml"
+        file.write_text(dump(config.model_copy(update={"nodes": nodes})))
+        with (self._directory / "log").open("ab") as log:
+            self._process = subprocess.Popen(  # noqa: ASYNC220, S603  done in a millisecond; arguments are ours
+                [self.arena.python, "-m", "raftmq", "serve", "--node", str(node), "--config", str(file)],
+                stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True,
+            )  # fmt: skip
+        twin = self._process
+        await until(lambda: "disk opened" in self._log() or twin.poll() is not None, STARTS_SECONDS, every_s=0.1)
+        self.proof.fired = "disk opened" in self._log() and twin.poll() is None
+
+    async def heal(self) -> None:
+        if self._process is None:
+            return
+        self.proof.evidence["ran_to_the_end"] = self._process.poll() is None
+        self._process.kill()
+        await asyncio.to_thread(self._process.wait)
+        self.proof.evidence["said"] = self._log().rstrip().rpartition("\n")[2][:300]
+        if "serving clients" in self._log():
+            self.proof.violation = f"a second process with the id of {self.where} served clients"
+
+    def _log(self) -> str:
+        return (self._directory / "log").read_text(errors="replace")
+
+
+class LeaderStormFault(Fault[LeaderStorm]):
+    """Proof: transfers that succeeded."""
+
+    words = "move leaders every {plan.every_ms} ms"
+    means = "operations"
+    _task: asyncio.Task[None] | None = None
+    _moved = 0
+    _refused = 0
+
+    async def inject(self) -> None:
+        self._task = asyncio.create_task(self._storm(), name="leader-storm")
+
+    async def _storm(self) -> None:
+        partitions = len((await self.arena.admin.admin.describe_topic(TOPIC)).partitions)
+        while True:
+            for partition in range(partitions):
+                try:
+                    await self.arena.admin.cluster.transfer_leader(TOPIC, partition, timeout_ms=2_000)
+                    self._moved += 1
+                except RaftmqError:
+                    self._refused += 1
+                await asyncio.sleep(self.plan.every_ms / 1000)
+
+    async def heal(self) -> None:
+        if self._task is None:
+            raise NotAsPlanned("the storm never began")
+        self._task.cancel()
+        await asyncio.wait([self._task])
+        self.proof.evidence = {"moved": self._moved, "refused": self._refused}
+        self.proof.fired = self._moved > 0
+
+
+# -- replicas that move ------------------------------------------------------------------------------------------------
+
+
+OPERATION_MS = 60_000
+BACK_OFF_S = 0.5
+
+
+class MoveReplicasFault(Fault[MoveReplicas]):
+    """One after the other, always to a node that does not hold the partition. What is under way at the end is waited
+    for.
+    """
+
+    words = "move replicas"
+    means = "operations"
+    _task: asyncio.Task[None] | None = None
+
+    async def inject(self) -> None:
+        self._ended: Counter[str] = Counter()
+        self._stopping = asyncio.Event()
+        self._task = asyncio.create_task(self._move_on(), name="move-replicas")
+
+    async def _move_on(self) -> None:
+        turn = 0
+        while not self._stopping.is_set():
+            turn += 1
+            try:
+                operation = await self._begin(turn)
+                ended = await self.arena.admin.cluster.wait(operation.operation_id, timeout_ms=OPERATION_MS)
+                self._ended[ended.state] += 1
+            except RaftmqError as error:
+                self._ended[error.reason] += 1
+                await asyncio.sleep(BACK_OFF_S)
+
+    async def _begin(self, turn: int) -> OperationDescription:
+        partitions = (await self.arena.admin.admin.describe_topic(TOPIC)).partitions
+        moved = partitions[turn % len(partitions)]
+        free = [node for node in self.arena.nodes if node not in moved.replicas]
+        if not free:
+            raise NotAsPlanned("every node holds every partition: there is nowhere to move to")
+        # In turn also the leader's own.
+        leaves = moved.replicas[turn // len(partitions) % len(moved.replicas)]
+        return await self.arena.admin.cluster.move_replica(TOPIC, moved.partition, leaves, self.arena.rng.choice(free))
+
+    async def heal(self) -> None:
+        if self._task is None:
+            return
+        self._stopping.set()
+        await asyncio.wait([self._task], timeout=2 * OPERATION_MS / 1000)
+        if not self._task.done():
+            self._task.cancel()
+            await asyncio.wait([self._task])
+        self.proof.evidence = {"operations": dict(self._ended)}
+        self.proof.fired = self._ended["done"] > 0
+        if not self._task.cancelled() and (error := self._task.exception()) is not None:
+            raise error
+
+
+class DrainNodeFault(Fault[DrainNode]):
+    """Everything is moved off a node, and the node is taken back when it is healed. The evidence says when both are
+    done."""
+
+    words = "drain {where}"
+    means = "operations"
+
+    async def inject(self) -> None:
+        (node,) = self.targets = self.arena.choose(self.plan.target)
+        drained = await self._done(await self.arena.admin.cluster.drain_node(node))
+        held = [r.topic for r in await self.arena.admin.cluster.list_replicas(node) if r.topic == TOPIC]
+        self.proof.evidence |= {"drained": drained, "replicas_left": len(held)}
+        self.proof.fired = drained == "done" and not held
+
+    async def heal(self) -> None:
+        for node in self.targets:
+            self.proof.evidence["taken_back"] = await self._done(await self.arena.admin.cluster.add_node(node))
+
+    async def _done(self, operation: OperationDescription) -> str:
+        ended = await self.arena.admin.cluster.wait(operation.operation_id, timeout_ms=OPERATION_MS)
+        return ended.state
+
+
+# -- outlived nodes ----------------------------------------------------------------------------------------------------
+
+
+REMOVED_SECONDS = 90.0
+FETCHED_SECONDS = 60.0
+BEGUN, DONE = "fetching snapshot", "snapshot fetched"
+"""What a node says of it in its log."""
+
+
+class OutliveFault(Fault[Outlive]):
+    """Away by a cut or by a kill, as the experiment chooses. It is healed when it is outlived, not before."""
+
+    words = "keep {where} away until its place in the logs is gone ({plan.manner})"
+    _away: Fault[Cut] | Fault[Kill] | None = None
+
+    async def inject(self) -> None:
+        (node,) = self.targets = self.arena.choose(self.plan.target)
+        had = {r.partition: r.log_end_offset for r in await self.arena.admin.cluster.list_replicas(node, (TOPIC,))}
+        self._away = _away(self.plan, node, self.arena)
+        self.means = self._away.means
+        await self._away.inject()
+        deadline = asyncio.get_running_loop().time() + REMOVED_SECONDS
+        while not _is_outlived(had, await self._starts()):
+            if asyncio.get_running_loop().time() > deadline:
+                raise NotAsPlanned(f"the others still have what node {node} needs, {REMOVED_SECONDS:.0f} s later")
+            await asyncio.sleep(0.25)
+        self.proof.evidence |= {"had_up_to": had, "others_begin_at": await self._starts()}
+
+    async def _starts(self) -> dict[int, int]:
+        try:
+            return {bounds.partition: bounds.log_start_offset for bounds in await self.arena.admin.list_offsets(TOPIC)}
+        except RaftmqError:
+            return {}
+
+    async def heal(self) -> None:
+        if self._away is None:
+            return
+        (node,) = self.targets
+        begun, done = self._said(BEGUN), self._said(DONE)
+        await self._away.heal()
+        self.proof.evidence["away"] = self._away.proof.evidence
+        interrupted = 0
+        while interrupted < self.plan.interrupt and await self._says(BEGUN, begun):
+            begun = self._said(BEGUN)
+            await self.arena.processes.kill(node)
+            interrupted += 1
+            await self.arena.processes.start(node)
+        fetched = await self._says(DONE, done)
+        self.proof.evidence |= {"interrupted": interrupted, "snapshots_fetched": fetched}
+        is_complete = "others_begin_at" in self.proof.evidence and interrupted == self.plan.interrupt
+        self.proof.fired = self._away.proof.fired and fetched > 0 and is_complete
+
+    def _said(self, words: str) -> int:
+        """How often the node has said something since the run began."""
+        return self.arena.processes.log_file(self.targets[0]).read_text(errors="replace").count(words)
+
+    async def _says(self, words: str, before: int) -> int:
+        """Wait until it says it once more. Returns how often it has; 0 where it did not in time."""
+        await until(lambda: self._said(words) > before, FETCHED_SECONDS, every_s=0.05)
+        return self._said(words) - before
+
+
+class LayeredOutliveFault(OutliveFault, Layered[Outlive]):
+    """The same without proxies."""
+
+
+def _is_outlived(had: Mapping[int, int], starts: Mapping[int, int]) -> bool:
+    """Whether of all partitions that a node holds the logs begin behind what it had. It need not hold every one."""
+    return all(partition in starts and starts[partition] > end for partition, end in had.items())
+
+
+def _away(plan: Outlive, node: NodeId, arena: RunContext) -> Fault[Cut] | Fault[Kill]:
+    if plan.manner == "kill":
+        return KillFault(Kill(fault="kill", target=node, at=0), arena)
+    cut = Cut(fault="cut", shape="isolate", target=node, at=0)
+    return CutFault(cut, arena) if arena.proxies is not None else SilenceFault(cut, arena)

@@ -1,0 +1,249 @@
+"""Disks that are full, files that are not what they were when the node stopped, and power cuts: on a file system of the
+node's own, or, without root, by a kill after which everything is taken back that the node had not synced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+
+from raftmq.common.ids import NodeId
+from raftmq.testing.chaos import disks, shim
+from raftmq.testing.chaos.faults.base import Fault, Mounted, NotAsPlanned, Shimmed, until
+from raftmq.testing.chaos.plans import Damage, DiskFull, PowerCut
+from raftmq.testing.chaos.shim.unsynced import Synced
+
+COMES_UP_SECONDS = 20.0
+SYNCED, UNSYNCED = "chaos-synced", "chaos-unsynced"
+_PATTERNS = {"wal": "*.log", "sst": "*.sst", "manifest": "MANIFEST-*", "current": "CURRENT", "marker": "marker"}
+
+
+class DiskFullFault(Mounted[DiskFull]):
+    """Proof: a write of our own beside the node's files meets ENOSPC, or there is no more left than there was to be. A
+    node that meets ENOSPC stops; healed, it is started again.
+    """
+
+    @property
+    def title(self) -> str:
+        nearly = "nearly " if self.plan.leave_bytes else ""
+        return f"disk {nearly}full on node {self.plan.target}"
+
+    async def inject(self) -> None:
+        (node,) = self.targets = self.arena.choose(self.plan.target)
+        if self.plan.leave_bytes:
+            self.proof.fired = await asyncio.to_thread(_fill_up_to, self._ballast, self.plan.leave_bytes)
+        else:
+            self.proof.fired = await asyncio.to_thread(_fill, self._ballast)
+        self.proof.evidence |= {
+            "ballast_bytes": self._ballast.stat().st_size,
+            "free_bytes": _free_bytes(self._ballast),
+            "node_stopped": await self.has_ended(node),
+        }
+
+    async def heal(self) -> None:
+        self._ballast.unlink(missing_ok=True)
+        await self.start_ended()
+
+    @property
+    def _ballast(self) -> Path:
+        return self.arena.data_directory(self.plan.target) / disks.BALLAST
+
+
+def _fill(path: Path) -> bool:
+    """Write until there is no room. True where there was none in the end."""
+    with path.open("ab", buffering=0) as file:
+        for size in (1 << 20, 4096, 1):
+            try:
+                while True:
+                    file.write(bytes(size))
+            except OSError as error:
+                if error.errno != errno.ENOSPC:
+                    return False
+    return True
+
+
+def _free_bytes(beside: Path) -> int:
+    there = os.statvfs(beside.parent)
+    return there.f_bavail * there.f_frsize
+
+
+def _fill_up_to(path: Path, left: int) -> bool:
+    """Write until no more than `left` bytes are free. True where that was reached."""
+    with path.open("ab", buffering=0) as file:
+        while (free := _free_bytes(path)) > left:
+            file.write(bytes(min(1 << 20, free - left)))
+    return _free_bytes(path) <= left
+
+
+class PowerCutFault(Mounted[PowerCut]):
+    """Proof: of two files written just before, the one that was not synced is gone afterwards, the other is not."""
+
+    words = "power cut of {where}"
+
+    async def inject(self) -> None:
+        self.targets = self.arena.choose(self.plan.target)
+        directories = [self.arena.data_directory(node) for node in self.targets]
+        await asyncio.to_thread(_leave_traces, directories)
+        for directory in directories:
+            disks.cut_power(directory)
+        await asyncio.gather(*(self.arena.processes.kill(node) for node in self.targets))
+
+    async def heal(self) -> None:
+        lost = {}
+        for node in self.targets:
+            await asyncio.to_thread(disks.restore_power, self.arena.data_directory(node))
+            lost[str(node)] = await asyncio.to_thread(_read_traces, self.arena.data_directory(node))
+        self.proof.evidence["files_after"] = lost
+        self.proof.fired = bool(lost) and all(found == [SYNCED] for found in lost.values())
+        await self.start_ended()
+
+
+def _leave_traces(directories: Sequence[Path]) -> None:
+    for directory in directories:
+        with (directory / SYNCED).open("wb") as file:
+            file.write(b"x")
+            file.flush()
+            os.fsync(file.fileno())
+        (directory / UNSYNCED).write_bytes(b"x")
+
+
+def _read_traces(directory: Path) -> list[str]:
+    """Which of the two are there. They are removed: a node lets nothing strange lie in its directory."""
+    found = []
+    for name in (SYNCED, UNSYNCED):
+        path = directory / name
+        if path.exists():
+            if path.stat().st_size:
+                found.append(name)
+            path.unlink()
+    return found
+
+
+class DamageFault(Fault[Damage]):
+    """Proof: the file is another one than before. The node may refuse to start: the others must do without it."""
+
+    means = "damaged files"
+
+    @property
+    def title(self) -> str:
+        where = "the directory" if self.plan.what == "wipe" else f"a {self.plan.file} file"
+        return f"{self.plan.what} {where} of {self.where}"
+
+    async def inject(self) -> None:
+        (node,) = self.targets = self.arena.choose(self.plan.target)
+        directory = self.arena.data_directory(node)
+        await self.arena.processes.kill(node)
+        self.proof.evidence["node"] = node
+        if self.plan.what == "wipe":
+            files = sum(1 for path in directory.rglob("*") if path.is_file())
+            await asyncio.to_thread(shutil.rmtree, directory)
+            self.proof.evidence["files_gone"] = files
+            self.proof.fired = files > 0 and not directory.exists()
+            return
+        path = _choose(directory, self.plan.file)
+        before = path.read_bytes()
+        self.proof.evidence |= {"file": path.name, **_damage(path, self.plan.what)}
+        self.proof.fired = not path.exists() or path.read_bytes() != before
+
+    async def heal(self) -> None:
+        processes, answering = self.arena.processes, self.arena.observer.answering
+        if not self.targets or processes.pid(self.targets[0]) is not None:
+            return
+        (node,) = self.targets
+        await processes.start(node)
+        await until(lambda: processes.pid(node) is None or answering[node], COMES_UP_SECONDS)
+        came_back = answering[node]
+        self.proof.evidence["came_back"] = came_back
+        self.proof.evidence["said_of_its_disk"] = _last_line(processes.log_file(node), "disk")
+        self.proof.evidence["said_last"] = _last_line(processes.log_file(node))
+        if not came_back:
+            self.arena.given_up.add(node)
+
+
+def _choose(directory: Path, kind: str) -> Path:
+    """The largest file of a kind. Raises NotAsPlanned where there is none."""
+    found = [p for p in directory.rglob(_PATTERNS[kind]) if p.is_file() and (p.stat().st_size or kind == "current")]
+    if not found:
+        raise NotAsPlanned(f"{directory.name} has no {kind} file")
+    return max(sorted(found), key=lambda path: path.stat().st_size)
+
+
+def _damage(path: Path, what: str) -> dict[str, int]:
+    size = path.stat().st_size
+    if what == "delete":
+        path.unlink()
+        return {"bytes_gone": size}
+    if what == "truncate":
+        os.truncate(path, size // 2)
+        return {"bytes_gone": size - size // 2}
+    with path.open("r+b") as file:
+        at = _written_bytes(file.read()) // 2
+        file.seek(at)
+        (byte,) = file.read(1)
+        file.seek(at)
+        file.write(bytes([byte ^ 0x10]))
+        file.flush()
+        os.fsync(file.fileno())
+    return {"bit_flipped_at": at, "of_bytes": size}
+
+
+def _written_bytes(content: bytes) -> int:
+    """Where the zeros begin that a file was made longer with in advance."""
+    return max(1, len(content.rstrip(b"\0")))
+
+
+def _last_line(log: Path, word: str = "") -> str:
+    """The last line of a log, or the last one with `word` in it."""
+    lines = [line for line in log.read_text(errors="replace").splitlines() if word in line]
+    return lines[-1][:300] if lines else ""
+
+
+# -- power cuts without root -------------------------------------------------------------------------------------------
+
+
+HOLD_SECONDS = 30
+"""Syncs of write-ahead logs are held, so that something lies behind the last one when the power fails; the kill ends
+that. Other syncs are not: a node that waits for the tail marker's, which is due when it had nothing to do for a moment,
+writes nothing to its log."""
+WRITES_SECONDS = 5.0
+"""A node under load writes many times a second."""
+
+
+class UnsyncedLossFault(Shimmed[PowerCut]):
+    """Proof: how many bytes of the nodes' write-ahead logs were taken back, of one of them at least (others may have
+    had nothing to write once a majority waited for its syncs); and none were written that cannot be."""
+
+    means = "preloaded library: killed, and bytes that were not synced taken back"
+    keeps_synced = True
+    words = "power cut of {where}"
+
+    async def inject(self) -> None:
+        for node in self.choose_running(self.plan.target):
+            self.arena.shims[node][shim.SLOW_LOG_SYNC_US] = HOLD_SECONDS * 1_000_000
+        await until(lambda: any(map(self._is_behind, self.targets)), WRITES_SECONDS, every_s=0.01)
+        await asyncio.gather(*(self.arena.processes.kill(node) for node in self.targets))
+
+    def _is_behind(self, node: NodeId) -> bool:
+        unsynced = self._table(node).unsynced(self.arena.data_directory(node))
+        return any(path.suffix == ".log" for path in unsynced)
+
+    async def heal(self) -> None:
+        taken = {}
+        for node in self.targets:
+            self.arena.shims[node][shim.SLOW_LOG_SYNC_US] = 0
+            lost = await asyncio.to_thread(self._table(node).take_back, self.arena.data_directory(node))
+            logs = sum(count for path, count in lost.items() if path.suffix == ".log")
+            taken[str(node)] = [logs, sum(lost.values()) - logs]
+        not_kept = sum(self.arena.shims[node][shim.NOT_KEPT] for node in self.targets)
+        self.proof.evidence |= {"bytes_taken_back_of_logs_and_others": taken, "writes_that_cannot_be": not_kept}
+        self.proof.fired = any(logs > 0 for logs, _ in taken.values()) and not_kept == 0
+        await self.start_ended()
+
+    def _table(self, node: NodeId) -> Synced:
+        table = self.arena.shims[node].synced
+        assert table is not None, "the engine asks what a fault needs"
+        return table

@@ -1,0 +1,255 @@
+"""Links that are cut or disturbed, by a real toxiproxy-server. First which toxics make which fault, as pure functions.
+
+Of the proxy ``1-2``, through which node 1 dials node 2, *upstream* is what 1 says, and *downstream* what 2 answers to
+it. Proof: a probe through one of the links meets the fault, after one before it was answered; and for links that hold
+what they are given, the answer comes once they are healed."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict
+from itertools import combinations, permutations, product
+
+from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.arena import RunContext
+from raftmq.testing.chaos.faults import probe
+from raftmq.testing.chaos.faults.base import Fault, NotAsPlanned, Proxied
+from raftmq.testing.chaos.plans import Cut, Disturb
+from raftmq.testing.chaos.proxies import HOLD, Proxies, Stream, Toxic
+from raftmq.testing.chaos.topology import link
+
+UP: Stream = "upstream"
+DOWN: Stream = "downstream"
+Direction = tuple[str, Stream]
+
+
+_TITLES = {
+    "isolate": "isolate",
+    "deaf": "deafen",
+    "mute": "mute",
+    "one-link": "cut one link of",
+    "clients": "cut clients from",
+    "halves": "cut off a minority with",
+    "bridge": "leave one bridge between halves, away from",
+    "ring": "leave a ring of links around",
+}
+_MANNERS = {"black-hole": "", "hold": " (held)", "refuse": " (refused)"}
+
+
+def title(plan: Cut, where: str) -> str:
+    """A few words for people; `where`: the nodes that it hits."""
+    return f"{_TITLES[plan.shape]} {where}{_MANNERS[plan.manner]}"
+
+
+def disturbance(plan: Disturb, where: str) -> str:
+    """The same for links that carry badly."""
+    links = {"peers": "between nodes", "clients": "of clients", "target": f"of {where}"}[plan.links]
+    attributes = ", ".join(f"{name} {value}" for name, value in plan.attributes.items())
+    return f"{plan.toxic} on links {links} ({attributes})"
+
+
+def silences(plan: Cut, target: int, peers: Sequence[int]) -> list[tuple[int, int]]:
+    """Pairs of nodes of which the second does not hear the first while `target` is cut off as planned."""
+    if plan.shape == "clients":
+        return []
+    if plan.shape == "mute":
+        return [(target, peer) for peer in peers]
+    if plan.shape == "deaf":
+        return [(peer, target) for peer in peers]
+    apart = _apart(plan.shape, [target, *peers])
+    return apart + [(b, a) for a, b in apart]
+
+
+def _apart(shape: str, nodes: Sequence[int]) -> list[tuple[int, int]]:
+    """Pairs of nodes, the first of which is the target, that do not hear each other."""
+    count = len(nodes)
+    if shape == "isolate":
+        return [(nodes[0], other) for other in nodes[1:]]
+    if shape == "one-link":
+        return [(nodes[0], nodes[1])]
+    if shape == "ring":
+        return [(nodes[i], nodes[j]) for i, j in combinations(range(count), 2) if j - i not in (1, count - 1)]
+    if shape == "bridge":
+        sides = [node for node in nodes if node != nodes[1]]
+        return list(product(sides[: len(sides) // 2], sides[len(sides) // 2 :]))
+    assert shape == "halves"
+    minority = (count - 1) // 2
+    return list(product(nodes[:minority], nodes[minority:]))
+
+
+def directions(plan: Cut, target: int, peers: Sequence[int]) -> list[Direction]:
+    """The directions of proxies that carry nothing while `target` is cut off as planned."""
+    if plan.shape == "clients":
+        return [(link("clients", target), UP), (link("clients", target), DOWN)]
+    return [
+        way
+        for speaker, listener in silences(plan, target, peers)
+        for way in ((link(speaker, listener), UP), (link(listener, speaker), DOWN))
+    ]
+
+
+def cutting(plan: Cut, target: int, peers: Sequence[int]) -> list[Toxic]:
+    """Toxics of a cut that is not a refusal."""
+    ways = directions(plan, target, peers)
+    return black_hole(ways) if plan.manner == "black-hole" else [Toxic(proxy, HOLD, way, {}) for proxy, way in ways]
+
+
+def black_hole(ways: Iterable[Direction]) -> list[Toxic]:
+    """Toxics that let bytes vanish: a `timeout` of 0 drops what comes and never ends."""
+    return [Toxic(proxy, "timeout", stream, {"timeout": 0}) for proxy, stream in ways]
+
+
+def disturbed(plan: Disturb, target: int, nodes: Sequence[int]) -> list[tuple[int, int]]:
+    """The links between nodes that are meant."""
+    return [(i, j) for i, j in permutations(nodes, 2) if plan.links == "peers" or target in (i, j)]
+
+
+def disturbing(plan: Disturb, target: int, nodes: Sequence[int]) -> list[Toxic]:
+    """Toxics of both directions of the links that are meant."""
+    if plan.links == "clients":
+        names = [link("clients", node) for node in nodes]
+    else:
+        names = [link(*pair) for pair in disturbed(plan, target, nodes)]
+    return [Toxic(name, plan.toxic, stream, plan.attributes) for name in names for stream in (UP, DOWN)]
+
+
+# -- faults ------------------------------------------------------------------------------------------------------------
+
+
+LOOK_SECONDS = 1.5
+SLOWER_MS = 50
+"""A narrow link holds the first bytes back for longer than this; a busy machine does so seldom."""
+AFTER_HEAL_SECONDS = 60.0
+"""The held probe ends with its answer; the server may take long to let go of what other connections held."""
+PINGS = 2_000
+"""34 kB: more than any limit_data or slicer needs to show itself."""
+
+
+_owners = itertools.count(1)
+
+
+def owned(toxics: Iterable[Toxic]) -> tuple[Toxic, ...]:
+    owner = next(_owners)
+    return tuple(toxic._replace(owner=owner) for toxic in toxics)
+
+
+def proxies_of(arena: RunContext) -> Proxies:
+    if arena.proxies is None:
+        raise NotAsPlanned("there are no proxies")
+    return arena.proxies
+
+
+async def answering(arena: RunContext, names: Iterable[str], *, pings: int) -> tuple[int, probe.Seen]:
+    """Port of the first of some proxies behind which a node answers, and what was seen there; else of the last one."""
+    port, seen = 0, probe.Seen()
+    for name in dict.fromkeys(names):
+        port = proxies_of(arena).listen[name]
+        seen = await probe.look(port, LOOK_SECONDS, pings=pings, tls=arena.topology.tls)
+        if seen.answered_ms is not None:
+            break
+    return port, seen
+
+
+def choose(fault: Fault[Cut]) -> tuple[NodeId, list[NodeId]]:
+    """Choose the node that a cut is about. Returns it, and its peers in an order drawn anew."""
+    (target,) = fault.targets = fault.arena.choose(fault.plan.target)
+    peers = [node for node in fault.arena.nodes if node != target]
+    fault.arena.rng.shuffle(peers)
+    return target, peers
+
+
+class CutFault(Proxied[Cut]):
+    _toxics: tuple[Toxic, ...] = ()
+    _disabled: tuple[str, ...] = ()
+    _held: asyncio.Task[probe.Seen] | None = None
+
+    @property
+    def title(self) -> str:
+        return title(self.plan, self.where)
+
+    async def inject(self) -> None:
+        proxies, tls = proxies_of(self.arena), self.arena.topology.tls
+        target, peers = choose(self)
+        ways = directions(self.plan, target, peers)
+        self.proof.evidence["links"] = [f"{proxy} {stream}" for proxy, stream in ways]
+        port, before = await answering(self.arena, [proxy for proxy, _ in ways], pings=1)
+        if self.plan.manner == "refuse":
+            self._disabled = tuple(sorted({proxy for proxy, _ in ways}))
+            await proxies.enable(self._disabled, False)
+        else:
+            self._toxics = owned(cutting(self.plan, target, peers))
+            await proxies.add(self._toxics)
+        during = await probe.look(port, LOOK_SECONDS, tls=tls)
+        met = during.ended == "refused" if self._disabled else during.connected and during.answered_ms is None
+        if self.plan.manner == "hold":
+            self._held = asyncio.create_task(probe.look(port, self.plan.lasts + AFTER_HEAL_SECONDS, tls=tls))
+        self.proof.evidence |= {"before": asdict(before), "during": asdict(during)}
+        self.proof.fired = before.answered_ms is not None and met
+
+    async def heal(self) -> None:
+        if self.arena.proxies is None:
+            return
+        await self.arena.proxies.remove(self._toxics)
+        await self.arena.proxies.enable(self._disabled, True)
+        if self._held is not None:
+            later = await self._held
+            self.proof.evidence["delivered"] = asdict(later)
+            self.proof.fired = self.proof.fired and later.answered_ms is not None
+
+
+class DisturbFault(Proxied[Disturb]):
+    _toxics: tuple[Toxic, ...] = ()
+
+    @property
+    def title(self) -> str:
+        return disturbance(self.plan, self.where)
+
+    async def inject(self) -> None:
+        proxies, tls = proxies_of(self.arena), self.arena.topology.tls
+        (target,) = self.targets = self.arena.choose(self.plan.target)
+        self._toxics = owned(disturbing(self.plan, target, self.arena.nodes))
+        if self.plan.toxic == "slow_close":
+            await self._slow_to_close(proxies)
+            return
+        port, before = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=PINGS)
+        await proxies.add(self._toxics)
+        during = await probe.look(port, LOOK_SECONDS, pings=PINGS, tls=tls)
+        present = await proxies.present(self._toxics[0].proxy)
+        self.proof.evidence |= {"before": asdict(before), "during": asdict(during), "server": present}
+        self.proof.fired = bool(present) and before.answered_ms is not None and self._met(before, during)
+
+    async def _slow_to_close(self, proxies: Proxies) -> None:
+        """Connections are slow to end, and nothing else: one is ended, and it is seen when the other side ends it."""
+        tls = self.arena.topology.tls
+        port, _ = await answering(self.arena, [toxic.proxy for toxic in self._toxics], pings=1)
+        before = await probe.closing_ms(port, LOOK_SECONDS, tls=tls)
+        await proxies.add(self._toxics)
+        delay_ms = self.plan.attributes.get("delay", 0)
+        during = await probe.closing_ms(port, LOOK_SECONDS + delay_ms / 1000, tls=tls)
+        self.proof.evidence |= {"closed_before_ms": before, "closed_during_ms": during}
+        self.proof.fired = before is not None and before < delay_ms <= (delay_ms if during is None else during)
+
+    def _met(self, before: probe.Seen, during: probe.Seen) -> bool:
+        """Whether the probe saw this very toxic."""
+        attributes = self.plan.attributes
+        match self.plan.toxic:
+            case "latency":
+                # Once each way, less the jitter; no answer within the wait is late as well.
+                least = 2 * max(0, attributes.get("latency", 0) - attributes.get("jitter", 0))
+                return during.answered_ms is None or during.answered_ms >= max(least, before.answered_ms or 0)
+            case "reset_peer":
+                return during.ended in ("reset", "closed") and during.pongs < before.pongs
+            case "limit_data":
+                return during.ended != "" and during.bytes <= attributes.get("bytes", 0)
+            case "slicer":
+                return during.done_ms is None or during.reads > before.reads
+            case "bandwidth":
+                return during.done_ms is None or during.done_ms > (before.done_ms or 0) + SLOWER_MS
+            case other:
+                raise NotAsPlanned(f"nothing shows that {other} fired")
+
+    async def heal(self) -> None:
+        if self.arena.proxies is not None:
+            await self.arena.proxies.remove(self._toxics)

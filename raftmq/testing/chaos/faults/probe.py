@@ -1,0 +1,162 @@
+"""A look through a proxy from outside: what a new connection meets there is the proof of a network fault.
+
+The probe speaks just enough HTTP/2 to be answered by any gRPC server: preface, an empty SETTINGS frame and pings. A
+server says its own SETTINGS unasked; only the answer to a ping shows that both directions work. `tls`: the file with
+the certificate that it shows; None: the nodes speak plain text. What is counted is what a proxy passes on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from raftmq.testing.history.launcher import HOST
+
+HELLO = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\x00\x00\x00\x04\x00\x00\x00\x00\x00"
+PING = b"\x00\x00\x08\x06\x00\x00\x00\x00\x00" + bytes(8)
+PONG = b"\x00\x00\x08\x06\x01\x00\x00\x00\x00" + bytes(8)
+
+
+@dataclass(slots=True)
+class Seen:
+    """Times in milliseconds from the attempt to connect."""
+
+    connected: bool = False
+    pongs: int = 0
+    answered_ms: int | None = None
+    """When the first ping was answered."""
+    done_ms: int | None = None
+    """When all were, or the connection ended."""
+    reads: int = 0
+    bytes: int = 0
+    ended: str = ""
+    """``refused``, ``closed`` or ``reset``; empty where it was open to the last."""
+
+
+class _Connection:
+    """A TCP connection, with TLS inside where `tls` says so."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, tls: Path | None) -> None:
+        self._reader = reader
+        self.writer = writer
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._secured: ssl.SSLObject | None = None
+        self.reads = self.bytes = 0
+        """As they came from the network."""
+        if tls is not None:
+            context = ssl.create_default_context(cafile=tls)
+            context.load_cert_chain(tls)
+            context.set_alpn_protocols(["h2"])
+            self._secured = context.wrap_bio(self._incoming, self._outgoing, server_hostname=HOST)
+
+    async def write(self, data: bytes) -> None:
+        if self._secured is not None:
+            while not await self._is_agreed(self._secured):
+                pass
+            self._secured.write(data)
+            data = self._outgoing.read()
+        self.writer.write(data)
+
+    async def _is_agreed(self, secured: ssl.SSLObject) -> bool:
+        """Take a step of the handshake. Returns whether it was the last one."""
+        try:
+            secured.do_handshake()
+        except ssl.SSLWantReadError:
+            self.writer.write(self._outgoing.read())
+            if not await self._receive():
+                raise ConnectionResetError from None
+            return False
+        return True
+
+    async def read(self) -> bytes:
+        """What came next; empty: the other side has ended the connection."""
+        while data := await self._receive():
+            if self._secured is None:
+                return data
+            if plain := _decrypted(self._secured):
+                return plain
+        return b""
+
+    async def _receive(self) -> bytes:
+        data = await self._reader.read(65536)
+        self.reads += bool(data)
+        self.bytes += len(data)
+        if self._secured is not None:
+            self._incoming.write(data)
+        return data
+
+
+def _decrypted(secured: ssl.SSLObject) -> bytes:
+    """All that is whole by now."""
+    plain = b""
+    with suppress(ssl.SSLWantReadError, ssl.SSLZeroReturnError):
+        while data := secured.read(65536):
+            plain += data
+    return plain
+
+
+async def look(port: int, seconds: float, *, pings: int = 1, tls: Path | None = None) -> Seen:
+    """Connect to a port of loopback, send pings, and watch until all are answered, it ends, or the time is over."""
+    loop = asyncio.get_running_loop()
+    began, seen = loop.time(), Seen()
+
+    def elapsed_ms() -> int:
+        return max(1, round((loop.time() - began) * 1000))
+
+    try:
+        async with asyncio.timeout(seconds):
+            reader, writer = await asyncio.open_connection(HOST, port)
+            seen.connected = True
+            connection = _Connection(reader, writer, tls)
+            try:
+                await connection.write(HELLO + PING * pings)
+                received = b""
+                while seen.pongs < pings and (data := await connection.read()):
+                    received += data
+                    seen.pongs = received.count(PONG)
+                    if seen.pongs and seen.answered_ms is None:
+                        seen.answered_ms = elapsed_ms()
+                if seen.pongs < pings:
+                    seen.ended = "closed"
+                seen.done_ms = elapsed_ms()
+            finally:
+                seen.reads, seen.bytes = connection.reads, connection.bytes
+                writer.close()
+    except TimeoutError:
+        return seen
+    except ConnectionRefusedError:
+        seen.ended = "refused"
+    except OSError:
+        seen.ended, seen.done_ms = "reset", elapsed_ms()
+    return seen
+
+
+async def closing_ms(port: int, seconds: float, *, tls: Path | None = None) -> int | None:
+    """How long after we have ended a connection the other side ends it too. None where it had not after `seconds`.
+
+    Raises OSError where it has no answer before.
+    """
+    loop = asyncio.get_running_loop()
+    reader, writer = await asyncio.open_connection(HOST, port)
+    try:
+        async with asyncio.timeout(seconds):
+            connection, received = _Connection(reader, writer, tls), b""
+            await connection.write(HELLO + PING)
+            while PONG not in received:
+                if not (data := await connection.read()):
+                    raise OSError(f"port {port} of {HOST} ends the connection")
+                received += data
+        began = loop.time()
+        writer.write_eof()
+        try:
+            async with asyncio.timeout(seconds):
+                while await reader.read(65536):
+                    pass
+        except TimeoutError:
+            return None
+        return round((loop.time() - began) * 1000)
+    finally:
+        writer.close()

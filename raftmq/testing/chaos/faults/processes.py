@@ -1,0 +1,236 @@
+"""Processes that die, stop for a while, are restarted in order as an operator does it, or are given little of a
+processor.
+
+Proof of starving, which needs no root: for how long the process could not run. Stopped, that is the time between the
+two signals, as a share of all time; beside hogs it is how long its main thread waited for the processor, as the
+kernel's scheduler counted, as a share of the time in which it had something to do."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from raftmq.common.ids import NodeId
+from raftmq.testing.chaos.arena import Capabilities
+from raftmq.testing.chaos.faults.base import Fault, until
+from raftmq.testing.chaos.plans import Kill, Pause, RollingRestart, Starve
+
+
+class KillFault(Fault[Kill]):
+    """Proof: the process ids before are gone."""
+
+    words = "kill {where}"
+
+    async def inject(self) -> None:
+        before = self.choose_running(self.plan.target)
+        await asyncio.gather(*(self.arena.processes.kill(node) for node in before))
+        self.proof.evidence["killed"] = {str(node): pid for node, pid in before.items()}
+        self.proof.fired = are_gone(before.values())
+
+    async def heal(self) -> None:
+        await self.start_ended()
+        self.proof.evidence["restarted"] = {str(node): self.arena.processes.pid(node) for node in self.targets}
+
+
+class PauseFault(Fault[Pause]):
+    """Proof: the kernel says that the processes are stopped."""
+
+    words = "pause {where}"
+
+    async def inject(self) -> None:
+        chosen = self.choose_running(self.plan.target)
+        for node in chosen:
+            self.arena.processes.pause(node)
+        states = self.proof.evidence["states"] = await stopped({str(node): pid for node, pid in chosen.items()})
+        self.proof.fired = set(states.values()) == {"T"}
+
+    async def heal(self) -> None:
+        for node in self.targets:
+            if self.arena.processes.pid(node) is not None:
+                self.arena.processes.resume(node)
+
+
+def are_gone(pids: Iterable[int | None]) -> bool:
+    """Whether the kernel knows none of these processes, all of which there were."""
+    return all(pid is not None and not _state(pid).isalpha() for pid in pids)
+
+
+async def stopped(pids: Mapping[str, int | None]) -> dict[str, str]:
+    """The states of processes that were sent SIGSTOP, by name: "T" of each, unless that takes longer than a second."""
+
+    def states() -> dict[str, str]:
+        return {name: _state(pid) for name, pid in pids.items()}
+
+    await until(lambda: set(states().values()) == {"T"}, 1.0)
+    return states()
+
+
+def _state(pid: int | None) -> str:
+    """The letter that the kernel has for a process's state; "-" for none."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+    except OSError:
+        return "-"
+
+
+# -- restarts in order -------------------------------------------------------------------------------------------------
+
+
+READY_SECONDS = 60.0
+_SAID = re.compile(r"event='(starting|stopping|leadership began|leadership ended)'(?:.*? group=(\d+))?")
+
+
+class RollingRestartFault(Fault[RollingRestart]):
+    """Proof: every process ended by itself after SIGTERM, with status 0, and by its own log it had handed over
+    before what it led; and some of them led something.
+    """
+
+    words = "rolling restart"
+
+    async def inject(self) -> None:
+        self.targets = self.arena.nodes
+        rounds = [await self._restart(node) for node in self.targets]
+        self.proof.evidence["rounds"] = rounds
+        self.proof.fired = sum(round_["led"] for round_ in rounds) > 0 and all(
+            round_["by_itself"] and round_["status"] == 0 and not round_["kept"] and round_["pid"] != round_["new_pid"]
+            for round_ in rounds
+        )
+        failed = [round_ for round_ in rounds if round_["by_itself"] and round_["status"]]
+        wrong = [f"node {round_['node']} ended with status {round_['status']}" for round_ in failed]
+        self.proof.violation = ", ".join(wrong)
+
+    async def _restart(self, node: NodeId) -> dict[str, Any]:
+        processes = self.arena.processes
+        before = processes.pid(node)
+        by_itself = await processes.stop(node)
+        status = processes.exit_status(node)
+        led, kept = handed_over(processes.log_file(node).read_text(errors="replace"))
+        await processes.start(node)
+        # A cluster that does not settle in time is for the checks to judge.
+        with suppress(Exception):
+            await processes.wait_ready(timeout=READY_SECONDS)
+        return {
+            "node": node, "pid": before, "by_itself": by_itself, "status": status, "led": led, "kept": kept,
+            "new_pid": processes.pid(node),
+        }  # fmt: skip
+
+    async def heal(self) -> None:
+        await self.start_ended()
+
+
+def handed_over(log: str) -> tuple[int, int]:
+    """From a node's log to the end of its last process: how many groups it led at SIGTERM, and how many
+    of these it led to its end. All that it led where there was no SIGTERM.
+    """
+    leads: set[str] = set()
+    led: set[str] | None = None
+    for said, group in _SAID.findall(log):
+        match said:
+            case "starting":
+                leads, led = set(), None
+            case "stopping":
+                led = set(leads)
+            case "leadership began":
+                leads.add(group)
+            case _:
+                leads.discard(group)
+    if led is None:
+        return len(leads), len(leads)
+    return len(led), len(led & leads)
+
+
+LEAST_SHARE, LEAST_SECONDS = 0.4, 0.2
+"""Less than this was no starvation; and a share of next to nothing says nothing."""
+
+
+class StarveFault(Fault[Starve]):
+    words = "starve {where} ({plan.manner})"
+
+    def __init__(self, *arguments: object) -> None:
+        super().__init__(*arguments)  # type: ignore[arg-type]
+        self._pids: dict[NodeId, int] = {}
+        self._tasks: list[asyncio.Task[None]] = []
+        self._hogs: list[subprocess.Popen[bytes]] = []
+        self._stopped_s: dict[NodeId, float] = {}
+        self._before: dict[NodeId, tuple[int, int]] = {}
+        self._began = 0.0
+
+    @classmethod
+    def available(cls, plan: Starve, means: Capabilities) -> str:
+        if plan.manner == "hogs" and len(os.sched_getaffinity(0)) < 2:
+            return "with one processor only, hogs would starve all nodes and the experiment itself"
+        return ""
+
+    async def inject(self) -> None:
+        self._pids = self.choose_running(self.plan.target)
+        self._began = time.monotonic()
+        if self.plan.manner == "throttle":
+            self._tasks = [asyncio.create_task(self._throttle(node, pid)) for node, pid in self._pids.items()]
+            return
+        cpu = max(os.sched_getaffinity(0))
+        for node, pid in self._pids.items():
+            self._before[node] = _ran_and_waited_ns(pid)
+            _pin(pid, {cpu})
+        for _ in range(self.plan.hogs):
+            # In a session of its own: Linux shares processors out among sessions first, then within them.
+            hog = subprocess.Popen(  # noqa: ASYNC220, S603
+                [self.arena.python, "-c", "while True: pass"], start_new_session=True
+            )
+            os.sched_setaffinity(hog.pid, {cpu})
+            self._hogs.append(hog)
+
+    async def _throttle(self, node: NodeId, pid: int) -> None:
+        with suppress(ProcessLookupError):  # it ended by itself: the last reading will show
+            while True:
+                os.kill(pid, signal.SIGSTOP)
+                stopped = time.monotonic()
+                try:
+                    await asyncio.sleep(self.plan.stop_ms / 1000)
+                finally:
+                    os.kill(pid, signal.SIGCONT)
+                    self._stopped_s[node] = self._stopped_s.get(node, 0.0) + time.monotonic() - stopped
+                await asyncio.sleep(self.plan.run_ms / 1000)
+
+    async def heal(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        lasted = time.monotonic() - self._began
+        stalled_s = dict(self._stopped_s)
+        shares = {node: stopped / lasted for node, stopped in self._stopped_s.items()}
+        for node, (ran_before, waited_before) in self._before.items():
+            pid = self._pids[node]
+            with suppress(OSError):  # it ended by itself
+                ran, waited = _ran_and_waited_ns(pid)
+                _pin(pid, os.sched_getaffinity(0))
+                shares[node] = (waited - waited_before) / max(1, ran - ran_before + waited - waited_before)
+                stalled_s[node] = (waited - waited_before) / 1e9
+        for hog in self._hogs:
+            hog.kill()
+            await asyncio.to_thread(hog.wait)
+        said = {str(node): round(share, 2) for node, share in shares.items()}
+        self.proof.evidence |= {"seconds": round(lasted, 1), "share_of_time_stalled": said}
+        enough = bool(shares) and min(stalled_s.values()) >= LEAST_SECONDS
+        self.proof.fired = enough and min(shares.values()) >= LEAST_SHARE
+
+
+def _ran_and_waited_ns(pid: int) -> tuple[int, int]:
+    """For how long a process's main thread has run, and has waited for a processor, since its start. Raises OSError."""
+    ran, waited, _ = Path(f"/proc/{pid}/schedstat").read_text().split()
+    return int(ran), int(waited)
+
+
+def _pin(pid: int, cpus: set[int]) -> None:
+    """Let all threads of a process run on some processors only. Raises OSError."""
+    for thread in Path(f"/proc/{pid}/task").iterdir():
+        with suppress(ProcessLookupError):  # a thread that ends meanwhile
+            os.sched_setaffinity(int(thread.name), cpus)

@@ -1,0 +1,161 @@
+"""What is asked and measured while a run goes on, past all proxies: what every node leads and says of the cluster; what
+it holds of the machine; and once a second how busy the machine is, so that a slow machine is not taken for a slow
+cluster."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import grpc
+import grpc.aio
+
+from raftmq.client import Client, connect
+from raftmq.common.ids import NodeId
+from raftmq.common.tls.client import open_channel
+from raftmq.errors import RaftmqError
+from raftmq.testing.history.launcher import HOST, Processes
+from raftmq.testing.history.recording import Recorder
+from raftmq.v1 import broker_pb2, broker_pb2_grpc
+
+ASK_EVERY_S = 0.25
+METADATA_EVERY = 4
+"""Of so many questions one is about the cluster."""
+CALL_TIMEOUT_MS = 1_000
+
+
+@dataclass
+class Observer:
+    """One task a node, so that a silent node does not delay the others."""
+
+    ports: dict[NodeId, int]
+    client: Client
+    recorder: Recorder
+    pid: Callable[[NodeId], int | None]
+    tls: Path | None = None
+    tasks: list[asyncio.Task[None]] = field(default_factory=list)
+    led: dict[NodeId, dict[str, tuple[int, int, int]]] = field(default_factory=dict)
+    """By node and partition: term, high watermark and group."""
+
+    def __post_init__(self) -> None:
+        self.answering = dict.fromkeys(self.ports, False)
+
+    def start(self) -> None:
+        self.tasks = [asyncio.create_task(self._watch(node), name=f"observe-{node}") for node in self.ports]
+
+    async def stop(self) -> None:
+        for task in self.tasks:
+            task.cancel()
+        await asyncio.gather(*self.tasks, return_exceptions=True)
+
+    def leaders(self) -> dict[str, tuple[int, NodeId]]:
+        """Of each partition ("topic/0", the controller's is "/0") that a node says to lead: newest term, and node."""
+        newest: dict[str, tuple[int, NodeId]] = {}
+        for node, led in self.led.items():
+            for partition, (term, _, _) in led.items():
+                newest[partition] = max(newest.get(partition, (0, NodeId(0))), (term, node))
+        return newest
+
+    def leader(self, topic: str, partition: int) -> NodeId | None:
+        found = self.leaders().get(f"{topic}/{partition}")
+        return found[1] if found else None
+
+    async def _watch(self, node: NodeId) -> None:
+        turn = 0
+        while True:
+            try:
+                replicas = await self.client.cluster.list_replicas(node, timeout_ms=CALL_TIMEOUT_MS)
+            except RaftmqError:
+                self.answering[node] = False
+                self.led[node] = {}
+            else:
+                self.answering[node] = True
+                self.led[node] = {
+                    f"{replica.topic}/{replica.partition}": (replica.term, replica.high_watermark, replica.group_id)
+                    for replica in replicas
+                    if replica.role == "leader"
+                }
+                self.recorder.write("observe", node=node, leads=self.led[node])
+                if turn % METADATA_EVERY == 0:
+                    await self.write_metadata(node)
+            turn += 1
+            await asyncio.sleep(ASK_EVERY_S)
+
+    async def write_metadata(self, node: NodeId, *, is_last: bool = False) -> int:
+        """Write down what a node says of the cluster. Returns its version; 0 where it does not say, or is restarted."""
+        pid, timeout = self.pid(node), CALL_TIMEOUT_MS / 1000
+        options = [("grpc.enable_http_proxy", 0)]
+        async with open_channel(f"{HOST}:{self.ports[node]}", self.tls, options) as channel:
+            stub = broker_pb2_grpc.BrokerStub(channel)
+            try:
+                server = await stub.GetServerInfo(broker_pb2.GetServerInfoRequest(), timeout=timeout)
+                answer = await stub.GetMetadata(broker_pb2.GetMetadataRequest(), timeout=timeout)
+            except grpc.aio.AioRpcError:
+                return 0
+        if pid is None or pid != self.pid(node):
+            return 0
+        topics = {
+            topic.name: (topic.topic_id, topic.replication_factor, [sorted(p.replicas) for p in topic.partitions])
+            for topic in answer.topics
+        }
+        self.recorder.write(
+            "metadata", node=node, pid=pid, boot=server.boot_count, version=answer.metadata_version, last=is_last,
+            nodes=sorted(node.node_id for node in answer.nodes), topics=topics,
+        )  # fmt: skip
+        return int(answer.metadata_version)
+
+
+def direct_client(ports: dict[NodeId, int], address_map: dict[int, int], tls: Path | None) -> Client:
+    """A client that reaches every node past its proxy. `address_map`: from advertised ports to the nodes' own."""
+    return connect(
+        ",".join(f"{HOST}:{port}" for port in ports.values()),
+        connect_timeout_ms=30_000,
+        tls=tls,
+        address_map=lambda host, port: (host, address_map.get(port, port)),
+    )
+
+
+# -- the machine -------------------------------------------------------------------------------------------------------
+
+
+EVERY_S = 1.0
+STEP_S = 0.05
+_PAGE = 4096
+
+
+async def watch_machine(processes: Processes, recorder: Recorder) -> None:
+    """Until it is cancelled."""
+    loop = asyncio.get_running_loop()
+    before = _waited_ns(processes)
+    while True:
+        lag, ends = 0.0, loop.time() + EVERY_S
+        while (now := loop.time()) < ends:
+            await asyncio.sleep(STEP_S)
+            lag = max(lag, loop.time() - now - STEP_S)
+        after = _waited_ns(processes)
+        # A process that was started meanwhile counts from its start.
+        waited = {str(pid): (after[pid] - before.get(pid, 0)) // 1000 for pid in after}
+        recorder.write("machine", lag=round(lag * 1e6), waited=waited)
+        before = after
+
+
+def _waited_ns(processes: Processes) -> dict[int, int]:
+    """By process id: how long its main thread, a node's event loop, has waited for a processor since its start."""
+    found: dict[int, int] = {}
+    for pid in filter(None, map(processes.pid, processes.nodes)):
+        with suppress(OSError):  # it has ended
+            found[pid] = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1])
+    return found
+
+
+def write_resources(processes: Processes, recorder: Recorder) -> None:
+    """What every node that runs holds now."""
+    for node in processes.nodes:
+        here = Path(f"/proc/{processes.pid(node)}")
+        with suppress(OSError):  # it has ended
+            threads, files = (len(list((here / name).iterdir())) for name in ("task", "fd"))
+            memory = int((here / "statm").read_text().split()[1]) * _PAGE
+            recorder.write("resources", node=node, threads=threads, files=files, memory=memory)

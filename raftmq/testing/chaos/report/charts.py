@@ -1,0 +1,282 @@
+"""The charts of a report: series made of a history, and SVG text made of those. All share one time axis, so that what
+lies below each other happened together."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from html import escape
+from itertools import pairwise
+from typing import NamedTuple
+
+from raftmq.testing.history import statistics
+from raftmq.testing.history.charts import ceiling
+from raftmq.testing.history.history import NEVER, History, Outcome, Window
+from raftmq.testing.history.properties import availability
+
+SILENT_US = 2_500_000
+"""A node that was not heard of for so long is not known to lead any more."""
+GAP_US = 1_000_000
+"""A partition without an acknowledgement for so long, while there was something to acknowledge, was unavailable."""
+
+
+@dataclass(slots=True)
+class Bucket:
+    """What ended within one step of time. Latencies in milliseconds, of what was acknowledged."""
+
+    acknowledged: int = 0
+    failed: int = 0
+    unknown: int = 0
+    latencies_ms: list[float] = field(default_factory=list)
+
+    def percentile(self, part: float) -> float | None:
+        return statistics.percentile(self.latencies_ms, part) if self.latencies_ms else None
+
+
+class Span(NamedTuple):
+    """Microseconds. ``node`` is 0 where it is not about one."""
+
+    begin: int
+    end: int
+    node: int = 0
+    term: int = 0
+
+
+def buckets(history: History, step_us: int) -> list[Bucket]:
+    """One for each step of time from the beginning to the end of the run."""
+    found = [Bucket() for _ in range(history.end // step_us + 1)]
+    sends = history.sends
+    for invoked, returned, outcome in zip(sends.invoked, sends.returned, sends.outcome, strict=True):
+        if returned == NEVER:
+            continue
+        bucket = found[returned // step_us]
+        if outcome == Outcome.OK:
+            bucket.acknowledged += 1
+            bucket.latencies_ms.append((returned - invoked) / 1000)
+        elif outcome == Outcome.FAIL:
+            bucket.failed += 1
+        else:
+            bucket.unknown += 1
+    return found
+
+
+def leadership(history: History) -> dict[str, list[Span]]:
+    """Of each partition, who led it when, as the nodes themselves said."""
+    spans: dict[str, list[Span]] = {}
+    present: dict[str, Span] = {}
+    for time, node, leads in history.observations:
+        for partition, (term, *_) in leads.items():
+            now = present.get(partition)
+            if now is not None and (now.node, now.term) == (node, term) and time - now.end <= SILENT_US:
+                present[partition] = now._replace(end=time)
+            elif now is None or term >= now.term:
+                _close(spans, present, partition)
+                present[partition] = Span(time, time, node, term)
+        for partition in [p for p, now in present.items() if now.node == node and p not in leads]:
+            _close(spans, present, partition)
+    for partition in list(present):
+        _close(spans, present, partition)
+    return dict(sorted(spans.items()))
+
+
+def _close(spans: dict[str, list[Span]], present: dict[str, Span], partition: str) -> None:
+    span = present.pop(partition, None)
+    if span is not None:
+        spans.setdefault(partition, []).append(span)
+
+
+def unavailable(history: History) -> dict[str, list[Span]]:
+    """Of each partition, the stretches without an acknowledgement although a send was waiting for one."""
+    found = availability.outages(history, GAP_US)
+    return {history.name(partition): [Span(*outage) for outage in spans] for partition, spans in found.items()}
+
+
+# -- drawing -----------------------------------------------------------------------------------------------------------
+
+
+WIDTH = 1080
+LEFT, RIGHT = 92, 12
+PLOT = WIDTH - LEFT - RIGHT
+LANE = 24
+HEAD, NAME_ROW = 32, 12
+"""Room for names of faults, in rows."""
+NODE_CLASSES = 7
+NAME_MAX = 40
+Scale = Callable[[float], float]
+
+
+class Axis:
+    """Time in microseconds to x."""
+
+    def __init__(self, end_us: int) -> None:
+        self.end_us = max(end_us, 1)
+
+    def x(self, time_us: float) -> float:
+        return round(LEFT + PLOT * min(time_us, self.end_us) / self.end_us, 1)
+
+    def ticks(self) -> list[int]:
+        """Whole seconds, ten or so of them."""
+        seconds = self.end_us / 1e6
+        step = next((s for s in (1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1800, 3600) if seconds / s <= 14), 7200)
+        return list(range(0, int(seconds) + 1, step))
+
+
+def _svg(height: int, label: str, body: Sequence[str]) -> str:
+    return (
+        f'<svg viewBox="0 0 {WIDTH} {height}" role="img" aria-label="{escape(label)}" '
+        f'xmlns="http://www.w3.org/2000/svg">{"".join(body)}</svg>'
+    )
+
+
+def _shades(axis: Axis, windows: Sequence[Window], height: int) -> list[str]:
+    """The time in which a fault was active, behind everything else."""
+    return [
+        f'<rect class="fault" x="{axis.x(w.injected)}" y="0" '
+        f'width="{max(2.0, axis.x(_end(axis, w)) - axis.x(w.injected)):.1f}" height="{height}">'
+        f"<title>{escape(w.name)}: {w.injected / 1e6:.1f} s to {_end(axis, w) / 1e6:.1f} s</title></rect>"
+        for w in windows
+    ]
+
+
+def _names(axis: Axis, windows: Sequence[Window]) -> list[str]:
+    """What the faults are called, above their shade, in two rows; a name that would run into others is left out."""
+    parts, free = [], [0.0, 0.0]
+    for window in sorted(windows, key=lambda window: window.injected):
+        x = axis.x(window.injected)
+        row = next((row for row, until in enumerate(free) if x >= until), None)
+        if row is not None:
+            name = window.name if len(window.name) <= NAME_MAX else window.name[: NAME_MAX - 1] + "…"
+            parts.append(f'<text class="tick" x="{x + 4}" y="{11 + NAME_ROW * row}">{escape(name)}</text>')
+            free[row] = x + 4 + 6.2 * len(name) + 8
+    return parts
+
+
+def _end(axis: Axis, window: Window) -> int:
+    return axis.end_us if window.healed == NEVER else window.healed
+
+
+def _time_axis(axis: Axis, top: int, height: int) -> list[str]:
+    parts = []
+    for second in axis.ticks():
+        x = axis.x(second * 1e6)
+        parts.append(f'<line class="grid" x1="{x}" y1="0" x2="{x}" y2="{top}"/>')
+        parts.append(f'<text class="tick" x="{x}" y="{height - 4}" text-anchor="middle">{second} s</text>')
+    return parts
+
+
+def _path(points: Sequence[tuple[float, float] | None], css: str) -> str:
+    """A line that is broken where there is nothing to show; a lone point is a dot."""
+    pieces: list[list[tuple[float, float]]] = [[]]
+    for point in points:
+        if point is None:
+            pieces.append([])
+        else:
+            pieces[-1].append(point)
+    drawn = []
+    for piece in pieces:
+        if len(piece) == 1:
+            drawn.append(f'<circle class="{css} dot" cx="{piece[0][0]:.1f}" cy="{piece[0][1]:.1f}" r="1.6"/>')
+        elif piece:
+            steps = " L".join(f"{x:.1f} {y:.1f}" for x, y in piece)
+            drawn.append(f'<path class="{css}" d="M{steps}"/>')
+    return "".join(drawn)
+
+
+def throughput(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequence[Window]) -> str:
+    """Bars of what was acknowledged, with what failed and what is unknown on top of them."""
+    plot, height = 162, 184
+    per_second = 1e6 / step_us
+    top = max((b.acknowledged + b.failed + b.unknown for b in buckets), default=1) * per_second or 1
+    top = ceiling(top)
+    parts = [*_shades(axis, windows, plot), *_time_axis(axis, plot, height)]
+    for share in (0.0, 0.5, 1.0):
+        y = plot - share * (plot - HEAD)
+        parts.append(f'<line class="grid" x1="{LEFT}" y1="{y:.1f}" x2="{LEFT + PLOT}" y2="{y:.1f}"/>')
+        parts.append(f'<text class="tick" x="{LEFT - 8}" y="{y + 4:.1f}" text-anchor="end">{top * share:,.0f}/s</text>')
+    parts += _names(axis, windows)
+    width = max(1.0, PLOT * step_us / axis.end_us - 0.6)
+    for position, bucket in enumerate(buckets):
+        y = float(plot)
+        for count, css in ((bucket.acknowledged, "ok"), (bucket.unknown, "unknown"), (bucket.failed, "failed")):
+            tall = count * per_second / top * (plot - HEAD)
+            if count:
+                y -= tall
+                x = axis.x(position * step_us)
+                parts.append(f'<rect class="{css}" x="{x}" y="{y:.1f}" width="{width:.1f}" height="{tall:.1f}"/>')
+    return _svg(height, "records per second over time", parts)
+
+
+def latency(axis: Axis, buckets: Sequence[Bucket], step_us: int, windows: Sequence[Window]) -> str:
+    """Median and 99th percentile on a logarithmic scale."""
+    plot, height = 150, 172
+    worst = max((max(b.latencies_ms) for b in buckets if b.latencies_ms), default=10.0)
+    low, high = 0, max(2, math.ceil(math.log10(max(worst, 1.0))))
+
+    def y(value: float) -> float:
+        part = (math.log10(max(value, 1.0)) - low) / (high - low)
+        return plot - part * (plot - 8)
+
+    parts = [*_shades(axis, windows, plot), *_time_axis(axis, plot, height)]
+    for power in range(low, high + 1):
+        text = f"{10**power:,} ms" if power < 3 else f"{10 ** (power - 3):,} s"
+        at = y(10**power)
+        parts.append(f'<line class="grid" x1="{LEFT}" y1="{at:.1f}" x2="{LEFT + PLOT}" y2="{at:.1f}"/>')
+        parts.append(f'<text class="tick" x="{LEFT - 8}" y="{at + 4:.1f}" text-anchor="end">{text}</text>')
+    for share, css in ((0.99, "p99"), (0.5, "p50")):
+        points: list[tuple[float, float] | None] = []
+        for position, bucket in enumerate(buckets):
+            value = bucket.percentile(share)
+            points.append(None if value is None else (axis.x((position + 0.5) * step_us), y(value)))
+        parts.append(_path(points, css))
+    return _svg(height, "latency over time", parts)
+
+
+def lanes(axis: Axis, leaders: dict[str, list[Span]], gaps: dict[str, list[Span]], windows: Sequence[Window]) -> str:
+    """A lane for each partition: who leads it, in the node's colour; below, in red, when nothing was acknowledged."""
+    names = sorted(set(leaders) | set(gaps), key=lambda name: (name != "/0", name))
+    plot = LANE * len(names)
+    height = plot + 22
+    parts = [*_shades(axis, windows, plot), *_time_axis(axis, plot, height)]
+    for position, name in enumerate(names):
+        top = position * LANE
+        shown = "controller" if name == "/0" else name
+        parts.append(f'<text class="tick" x="{LEFT - 8}" y="{top + 15}" text-anchor="end">{escape(shown)}</text>')
+        spans = leaders.get(name, ())
+        parts += [_unheard(axis, before, after, top) for before, after in silences(spans)]
+        parts += [_lead(axis, span, top) for span in spans]
+        parts += [
+            f'<rect class="gap" x="{axis.x(gap.begin)}" y="{top + 18}" '
+            f'width="{max(1.5, axis.x(gap.end) - axis.x(gap.begin)):.1f}" height="4">'
+            f"<title>nothing acknowledged for {(gap.end - gap.begin) / 1e6:.1f} s</title></rect>"
+            for gap in gaps.get(name, ())
+        ]
+    return _svg(height, "leaders over time", parts)
+
+
+def _lead(axis: Axis, span: Span, top: int) -> str:
+    width = max(1.5, axis.x(span.end) - axis.x(span.begin))
+    label = (
+        f'<text class="node-label" x="{axis.x(span.begin) + 4}" y="{top + 14}">{span.node}</text>' if width > 16 else ""
+    )
+    return (
+        f'<rect class="node n{span.node % NODE_CLASSES}" x="{axis.x(span.begin)}" y="{top + 3}" width="{width:.1f}" '
+        f'height="14" rx="2"><title>node {span.node}, term {span.term}, {span.begin / 1e6:.1f} s to '
+        f"{span.end / 1e6:.1f} s</title></rect>{label}"
+    )
+
+
+def silences(spans: Sequence[Span]) -> list[tuple[Span, Span]]:
+    """Of one partition, before and after each time in which its leader only did not answer: who leads a term does so
+    without a break.
+    """
+    return [(a, b) for a, b in pairwise(spans) if (a.node, a.term) == (b.node, b.term)]
+
+
+def _unheard(axis: Axis, before: Span, after: Span, top: int) -> str:
+    begin, end = axis.x(before.end), axis.x(after.begin)
+    return (
+        f'<rect class="node unheard n{before.node % NODE_CLASSES}" x="{begin}" y="{top + 3}" width="{end - begin:.1f}" '
+        f'height="14"><title>node {before.node} did not answer from {before.end / 1e6:.1f} s to '
+        f"{after.begin / 1e6:.1f} s; it led term {before.term} before and after</title></rect>"
+    )

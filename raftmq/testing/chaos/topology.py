@@ -1,0 +1,123 @@
+"""Where everything listens: nodes, and a proxy for every directed link between them and to each from the clients."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import permutations, product
+from pathlib import Path
+from typing import Protocol
+
+from raftmq.common.frozen import frozen
+from raftmq.common.ids import NodeId
+from raftmq.config import Address, ClusterConfig, Defaults, Timeouts
+from raftmq.config.certificates import closed
+from raftmq.config.models import ADMIN_FILE
+from raftmq.core.raft.membership import majority
+from raftmq.testing.chaos.experiment import TIMEOUTS, ClusterPlan
+from raftmq.testing.history.launcher import HOST, Processes, entry, free_ports
+
+
+def link(source: int | str, node: int) -> str:
+    """Name of the proxy through which a node, ``clients``, or a worker that is a process of its own dials `node`."""
+    return f"{source}-{node}"
+
+
+@frozen
+class Topology:
+    config: ClusterConfig
+    routes: dict[str, tuple[int, int]]
+    """Of each proxy: the port that it listens on, and the port that it goes to. Empty without proxies."""
+
+    @property
+    def nodes(self) -> tuple[NodeId, ...]:
+        return tuple(NodeId(node.id) for node in self.config.nodes)
+
+    def ports_of(self, worker: str) -> dict[int, int]:
+        """Of each node: the port that it advertises, and the one by which a worker with links of its own dials it."""
+        advertised = {node.id: self.config.node(NodeId(node.id)).client_address.port for node in self.config.nodes}
+        return {port: self.routes.get(link(worker, node), (port, 0))[0] for node, port in advertised.items()}
+
+    @property
+    def tls(self) -> Path | None:
+        """The administrator's certificate; None: the nodes speak plain text."""
+        return None if self.config.tls is None else self.config.tls.ca.with_name(ADMIN_FILE)
+
+    @property
+    def kafka_addresses(self) -> str:
+        """Empty: Kafka's clients have no port here."""
+        return ",".join(f"{HOST}:{node.kafka_port}" for node in self.config.nodes if node.kafka_port)
+
+    @property
+    def amqp_addresses(self) -> list[tuple[str, int]]:
+        return [(HOST, node.amqp_port) for node in self.config.nodes if node.amqp_port]
+
+    @property
+    def sqs_endpoints(self) -> list[str]:
+        return [f"http://{HOST}:{node.sqs_port}" for node in self.config.nodes if node.sqs_port]
+
+
+def build(
+    plan: ClusterPlan, directory: Path, *, proxied: bool, workers: Sequence[str] = (), kafka: bool = False,
+    amqp: bool = False, sqs: bool = False,
+) -> Topology:  # fmt: skip
+    """Nodes 1 to n with free ports, their data in `directory`. `workers`: who gets links of its own. `kafka`, `amqp`,
+    `sqs`: the nodes have a port for the clients of that protocol, which no proxy stands before."""
+    numbers = range(1, plan.nodes + 1)
+    links: list[tuple[int | str, int]] = []
+    if proxied:
+        links = [*permutations(numbers, 2), *product(["clients", *workers], numbers)]
+    ports = free_ports((3 + kafka + amqp + sqs) * plan.nodes + len(links))
+    own = {i: (ports.pop(), ports.pop(), ports.pop()) for i in numbers}
+    # Nodes dial each other's peer port, all others the client port.
+    routes = {link(source, i): (ports.pop(), own[i][1 if isinstance(source, int) else 0]) for source, i in links}
+    nodes = tuple(
+        entry(
+            i, directory, own[i], kafka_port=ports.pop() if kafka else None, amqp_port=ports.pop() if amqp else None,
+            sqs_port=ports.pop() if sqs else None,
+            advertised_client_port=routes[link("clients", i)][0] if proxied else None,
+            peer_overrides={j: Address(HOST, routes[link(i, j)][0]) for j in numbers if j != i and proxied},
+        )
+        for i in numbers
+    )  # fmt: skip
+    replicas = min(plan.replicas, plan.nodes)
+    in_sync = plan.min_in_sync or majority(replicas)
+    defaults = Defaults(partitions=plan.partitions, replication_factor=replicas, min_in_sync_replicas=in_sync)
+    speed = plan.snapshot_bytes_per_s or plan.limits.snapshot_bytes_per_s
+    limits = plan.limits.model_copy(update={"snapshot_bytes_per_s": speed})
+    timeouts = Timeouts(**{name: getattr(plan, name) for name in TIMEOUTS})
+    config = ClusterConfig(cluster="chaos", nodes=nodes, defaults=defaults, limits=limits, timeouts=timeouts)
+    return Topology(closed(config, directory) if plan.tls else config, routes)
+
+
+# -- starting nodes ----------------------------------------------------------------------------------------------------
+
+
+class Launch(Protocol):
+    """Makes the `Processes` of a configuration file. ``python`` is run as the interpreter of every node."""
+
+    def __call__(self, config: ClusterConfig, *, config_file: Path, python: str) -> Processes: ...
+
+
+_LAUNCHER = """\
+#!/bin/sh
+# Starts one node as the experiment wants it: $5 is its number, $5.env what is to be set before.
+# This process becomes the node: its pid and its arguments stay.
+here=$(dirname "$0")
+[ -e "$here/$5.env" ] && . "$here/$5.env"
+exec "{python}" "$@"
+"""
+
+
+class Launcher:
+    """An interpreter for the nodes that reads a file of settings first: what an experiment preloads or limits."""
+
+    def __init__(self, directory: Path, python: str) -> None:
+        self._directory = directory
+        directory.mkdir(parents=True, exist_ok=True)
+        self.path = directory / "launch"
+        self.path.write_text(_LAUNCHER.format(python=python))
+        self.path.chmod(0o755)
+
+    def set(self, node: NodeId, lines: Iterable[str]) -> None:
+        """Shell lines that run before the node does, from its next start on."""
+        (self._directory / f"{node}.env").write_text("".join(f"{line}\n" for line in lines))

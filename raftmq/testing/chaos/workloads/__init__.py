@@ -1,0 +1,101 @@
+"""The loads that a cluster is put under. Each writes every operation, and its outcome, into the history."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Coroutine, Sequence
+from typing import Any
+
+from raftmq.testing.chaos.experiment import (
+    AmqpClients,
+    AskLatest,
+    Churn,
+    Consume,
+    ConsumerGroup,
+    KafkaClients,
+    NewestOfEachKey,
+    Produce,
+    SqsClients,
+    Transactions,
+    WorkloadPlan,
+    WorkQueue,
+    Zombie,
+)
+from raftmq.testing.chaos.workloads import amqp, group, kafka, newest, records, sqs, transactions, work_queue
+from raftmq.testing.chaos.workloads.base import Load
+
+
+def start(plan: WorkloadPlan, load: Load, number: int, seed: int) -> None:
+    """Start one workload's tasks; they end when ``load.stopping`` is set. `number`: its place in the experiment."""
+    match plan:
+        case Produce():
+            for i in range(plan.producers):
+                producer = records.ProducerLoop(plan, load, f"producer-{number + 1}.{i + 1}")
+                load.start(f"produce-{number}-{i}", producer.run())
+        case Consume():
+            for i in range(plan.consumers):
+                load.start_endless(f"consume-{number}-{i}", records.consume(load, f"consumer-{number + 1}.{i + 1}"))
+        case AskLatest():
+            load.start(f"latest-{number}", records.ask_latest(plan, load))
+        case Churn():
+            for i in range(plan.clients):
+                rng = random.Random(f"{seed}/{number}/{i}")
+                load.start(f"churn-{number}-{i}", records.churn(plan, load, rng))
+        case Zombie():
+            load.start(f"zombie-{number}", records.Succession(plan, load, f"zombie-{number + 1}").run())
+        case ConsumerGroup():
+            group.start(plan, load, number, seed)
+        case WorkQueue():
+            work_queue.start(plan, load, number, seed)
+        case KafkaClients():
+            kafka.start(plan, load, number, seed)
+        case AmqpClients():
+            amqp.start(plan, load, number, seed)
+        case SqsClients():
+            sqs.start(plan, load, number, seed)
+        case Transactions():
+            for i in range(plan.users):
+                rng = random.Random(f"{seed}/{number}/{i}")
+                user = transactions.TransactionLoop(plan, load, f"user-{number + 1}.{i + 1}", rng)
+                load.start(f"transactions-{number}-{i}", user.run())
+        case NewestOfEachKey():
+            load.start(f"newest-{number}", newest.Keys(plan, load, number, seed).run())
+
+
+def amqp_settings(plans: Sequence[WorkloadPlan], topic: str) -> str:
+    """Those of the load's topic. Empty: no workload speaks AMQP."""
+    return amqp.label(topic) if any(isinstance(plan, AmqpClients) for plan in plans) else ""
+
+
+def why_unavailable(plan: WorkloadPlan, *, tls: bool) -> str:
+    """Why this workload cannot run here; empty: it can."""
+    if isinstance(plan, AmqpClients):
+        return amqp.why_unavailable(tls=tls)
+    if isinstance(plan, SqsClients):
+        return sqs.why_unavailable(tls=tls)
+    return kafka.why_unavailable(tls=tls) if isinstance(plan, KafkaClients) else ""
+
+
+def worker(plan: WorkloadPlan, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
+    """What one worker of a workload does that can have its workers in processes of their own."""
+    match plan:
+        case ConsumerGroup():
+            return group.member(plan, load, number, seed, position)
+        case WorkQueue():
+            return work_queue.worker(plan, load, number, seed, position)
+        case _:
+            raise ValueError(f"{plan.workload} has no workers in processes of their own")
+
+
+def process_names(plans: Sequence[WorkloadPlan]) -> list[str]:
+    """Names of all workers that are processes of their own."""
+    found: list[str] = []
+    for number, plan in enumerate(plans):
+        match plan:
+            case ConsumerGroup(processes=True):
+                found += group.names(plan, number)
+            case WorkQueue(processes=True):
+                found += work_queue.names(plan, number)
+            case _:
+                pass
+    return found

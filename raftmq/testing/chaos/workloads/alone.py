@@ -1,0 +1,41 @@
+"""One worker of a workload as a process of its own; ``raftmq.testing.chaos.workers`` starts it, and has its orders."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+
+from raftmq.testing.chaos import workloads
+from raftmq.testing.chaos.workers import STOP, Task
+from raftmq.testing.chaos.workloads.base import Load
+from raftmq.testing.history.launcher import HOST
+from raftmq.testing.history.recording import Recorder
+
+
+async def main() -> None:
+    """Work until the input ends: then the process that started this one has no more use for it, or is gone."""
+    orders = asyncio.StreamReader()
+    await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(orders), sys.stdin)
+    task = Task.model_validate_json(await orders.readline())
+    with Recorder.of_worker(task.history, task.began_ns, task.first) as recorder:
+        bootstrap = ",".join(f"{HOST}:{port}" for port in task.ports.values())
+        load = Load(bootstrap, task.topic, task.partitions, recorder, ports=task.ports, tls=task.tls)
+        work = asyncio.create_task(workloads.worker(task.plan, load, task.number, task.seed, task.position))
+        listening = asyncio.create_task(_listen(orders, load.stopping))
+        await asyncio.wait({work, listening}, return_when=asyncio.FIRST_COMPLETED)
+        listening.cancel()
+        if not work.done():
+            work.cancel()
+            await asyncio.wait({work})
+        if not work.cancelled():
+            work.result()
+
+
+async def _listen(orders: asyncio.StreamReader, stopping: asyncio.Event) -> None:
+    while line := await orders.readline():
+        if line == STOP:
+            stopping.set()
+
+
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -1,0 +1,202 @@
+"""Members of a consumer group: they join, read, commit what they have done, and leave; some are paused for longer than
+their session in the middle of their work, and commit when they wake up.
+
+When the load ends all that are there stay and work until everything is committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Coroutine, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from raftmq.client import Client, GroupConsumer
+from raftmq.client._consume.membership import CoordinatorCalls, Partition
+from raftmq.client.groups import CommittedOffset
+from raftmq.errors import FencedMember, RaftmqError, StaleMember, UnknownGroup, UnknownMember
+from raftmq.testing.chaos.experiment import ConsumerGroup
+from raftmq.testing.chaos.workloads.base import Load
+from raftmq.v1 import groups_pb2
+
+ASK_EVERY_S = 0.3
+ASK_TIMEOUT_MS = 5_000
+READ_TIMEOUT_MS = 30_000
+OVERSLEPT_S = 1.5
+"""Beyond the session."""
+FREEZES = 0.04
+"""Share of its batches after which a zombie is paused."""
+
+
+def start(plan: ConsumerGroup, load: Load, number: int, seed: int) -> None:
+    for position, name in enumerate(names(plan, number)):
+        if plan.processes:
+            work = load.work_apart(name, plan, number, seed, position)
+        else:
+            work = member(plan, load, number, seed, position)
+        load.start_working(f"group-{number}-{position}", work)
+    CommittedOffsets(load, _group_name(number)).watch(f"group-{number}-ask")
+
+
+def member(plan: ConsumerGroup, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
+    """What the member at a place in the workload does, without end."""
+    rng = random.Random(f"{seed}/{number}/{position}")
+    return _Member(plan, load, _group_name(number), names(plan, number)[position], position >= plan.members, rng).run()
+
+
+def names(plan: ConsumerGroup, number: int) -> list[str]:
+    """Of all members, by their places."""
+    return [f"member-{number + 1}.{position + 1}" for position in range(plan.members + plan.zombies)]
+
+
+def _group_name(number: int) -> str:
+    return f"readers-{number + 1}"
+
+
+@dataclass
+class CommittedOffsets:
+    """Asks what a group has committed, and writes the answers into the history."""
+
+    load: Load
+    name: str
+
+    def watch(self, task: str) -> None:
+        """Ask again and again in a task of this name, and once more at the end."""
+        self.load.start(task, self._keep_asking())
+        self.load.is_drained.append(self._is_drained)
+        self.load.last_readings.append(self._read_out)
+
+    async def _keep_asking(self) -> None:
+        async with self.load.client() as client:
+            while await self.load.pause(ASK_EVERY_S):
+                await self._ask(client, ASK_TIMEOUT_MS)
+
+    async def _ask(self, client: Client, timeout_ms: int) -> None:
+        with suppress(RaftmqError), self.load.operation("committed", group=self.name) as answer:
+            found: Mapping[Partition, CommittedOffset] = {}
+            with suppress(UnknownGroup):
+                found = await client.groups.committed(self.name, timeout_ms=timeout_ms)
+            offsets = {self.load.partition_name(number): committed.offset for (_, number), committed in found.items()}
+            answer |= {"group": self.name, "offsets": offsets}
+
+    async def _is_drained(self, client: Client) -> bool:
+        """Whether all records are committed. Raises RaftmqError."""
+        committed = {key: committed.offset for key, committed in (await client.groups.committed(self.name)).items()}
+        bounds = await client.list_offsets(self.load.topic)
+        return all(committed.get((self.load.topic, b.partition), 0) >= b.high_watermark for b in bounds)
+
+    async def _read_out(self, client: Client) -> None:
+        await self._ask(client, READ_TIMEOUT_MS)
+
+
+class _Calls(CoordinatorCalls):
+    """Writes down every commit, with the member and the epoch that it names."""
+
+    def __init__(self, load: Load, client: Client, group: str, consumer: GroupConsumer) -> None:
+        super().__init__(client._router, group)
+        self._consumer = consumer
+        self._load = load
+
+    async def call(self, select: Any, request: Any, **options: Any) -> Any:
+        if not isinstance(request, groups_pb2.CommitOffsetsRequest):
+            return await super().call(select, request, **options)
+        load = self._load
+        offsets = {load.partition_name(committed.partition): committed.offset for committed in request.offsets}
+        begins = {load.partition_name(number) for _, number in self._consumer._taking} & offsets.keys()
+        with load.operation(
+            "commit", group=self.group, member=request.member_id, epoch=request.member_epoch, offsets=offsets,
+            begins=sorted(begins),
+        ) as said:  # fmt: skip
+            answer = await super().call(select, request, **options)
+            refused = {load.partition_name(refusal.partition): refusal.error.reason for refusal in answer.refused}
+            if refused and options["doubt"].is_there:
+                said["error"] = "REFUSED"  # an attempt before it may have counted
+            else:
+                said["refused"] = refused
+        return answer
+
+
+@dataclass
+class _Member:
+    """One process's worth of members: one life after the other, each under another member id."""
+
+    plan: ConsumerGroup
+    load: Load
+    group: str
+    name: str
+    is_zombie: bool
+    rng: random.Random
+    consumer: GroupConsumer | None = None
+
+    async def run(self) -> None:
+        load = self.load
+        async with load.client() as client:
+            while True:
+                try:
+                    await self._live(client)
+                    await load.pause(self.rng.uniform(0.0, 0.5))
+                except RaftmqError as error:
+                    await load.client_died(self.name, error)
+
+    async def _live(self, client: Client) -> None:
+        """Join, read, and after a while leave; after the load, stay."""
+        consumer = client.group_consumer(
+            self.load.topic, self.group, commit="manual", client_id=self.name,
+            session_timeout_ms=self.plan.session_timeout_ms, rebalance_timeout_ms=self.plan.session_timeout_ms * 2,
+            on_assigned=self._owns, on_revoked=lambda _: None, on_lost=lambda _: None,
+        )  # fmt: skip
+        consumer._commits._calls = _Calls(self.load, client, self.group, consumer)
+        self.consumer = consumer
+        async with consumer:
+            reading = asyncio.create_task(self._read(consumer), name=f"read-{self.name}")
+            try:
+                life_s = self.plan.life_ms / 1000 * self.rng.uniform(0.5, 1.5)
+                stays = self.is_zombie or self.load.stopping.is_set()
+                await asyncio.wait({reading}, timeout=None if stays else life_s)
+                if self.load.stopping.is_set():
+                    await asyncio.wait({reading})
+            finally:
+                reading.cancel()
+                (ended,) = await asyncio.gather(reading, return_exceptions=True)
+            if isinstance(ended, Exception):
+                raise ended
+
+    def _owns(self, partitions: Sequence[Partition]) -> None:
+        assert self.consumer is not None
+        membership = self.consumer._membership
+        self.load.recorder.write(
+            "owns", group=self.group, member=membership.member_id, epoch=membership.epoch,
+            partitions=[self.load.partition_name(number) for _, number in partitions],
+        )  # fmt: skip
+
+    async def _read(self, consumer: GroupConsumer) -> None:
+        load = self.load
+        async for batch in consumer.batches():
+            load.recorder.write(
+                "given", group=self.group, member=consumer.member_id, partition=load.partition_name(batch.partition),
+                offset=batch.records[0].offset, next=batch.next_offset,
+            )  # fmt: skip
+            if self.is_zombie and not load.stopping.is_set() and self.rng.random() < FREEZES:
+                await self._freeze(consumer)
+                continue
+            await self._commit(consumer)
+
+    async def _commit(self, consumer: GroupConsumer) -> None:
+        try:
+            await consumer.commit()
+        except (UnknownMember, StaleMember, FencedMember):
+            return  # it will learn the rest by its heartbeat
+        except RaftmqError as error:
+            if not error.retriable:
+                raise
+
+    async def _freeze(self, consumer: GroupConsumer) -> None:
+        """As a process that is paused: no heartbeat, and it finds out only after it has acted."""
+        membership = consumer._membership
+        await membership.stop()
+        self.load.recorder.counts["freezes"] += 1
+        await self.load.pause(self.plan.session_timeout_ms / 1000 + OVERSLEPT_S)
+        await self._commit(consumer)
+        membership.start()

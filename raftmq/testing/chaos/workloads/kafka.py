@@ -1,0 +1,228 @@
+"""Programs that were written for Kafka: idempotent producers and members of one group, through confluent-kafka.
+
+They write the same kinds of lines into the history as raftmq's own clients, and the same properties judge them. All
+members of a group count as one consumer, so that together they have to be given every record.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from dataclasses import dataclass, field
+from functools import partial
+from importlib.util import find_spec
+from typing import TYPE_CHECKING
+
+from raftmq.testing.chaos.experiment import KafkaClients
+from raftmq.testing.chaos.workloads.base import TICK_S, Load, decode, encode
+from raftmq.testing.chaos.workloads.group import CommittedOffsets
+
+if TYPE_CHECKING:
+    from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
+
+AT_ONCE = 200
+"""Most messages that a member takes before others have their turn."""
+
+
+def why_unavailable(*, tls: bool) -> str:
+    """Why this workload cannot run here; empty: it can."""
+    if tls:
+        return "it speaks plain text only"
+    return "" if find_spec("confluent_kafka") else "it needs the package confluent-kafka: pip install 'raftmq[chaos]'"
+
+
+def start(plan: KafkaClients, load: Load, number: int, seed: int) -> None:
+    for i in range(plan.producers):
+        load.start(f"kafka-produce-{number}-{i}", _ProducerLoop(plan, load, f"kafka-{number + 1}.{i + 1}").run())
+    name = f"kafka-readers-{number + 1}"
+    for i in range(plan.members):
+        member = _Member(plan, load, name, f"kafka-member-{number + 1}.{i + 1}", random.Random(f"{seed}/{number}/{i}"))
+        load.start_working(f"kafka-member-{number}-{i}", member.run())
+    if plan.members:
+        CommittedOffsets(load, name).watch(f"kafka-ask-{number}")
+
+
+@dataclass
+class _ProducerLoop:
+    plan: KafkaClients
+    load: Load
+    name: str
+    number: int = 0
+
+    async def run(self) -> None:
+        from confluent_kafka import KafkaException, Producer
+
+        load = self.load
+        settings = {
+            "bootstrap.servers": load.kafka_bootstrap,
+            "enable.idempotence": True,
+            "delivery.timeout.ms": self.plan.delivery_timeout_ms,
+            "linger.ms": 5,
+            "log_level": 0,  # nodes die here, which is no news
+        }
+        for name in load.lives(self.name):
+            producer = Producer(settings)
+            try:
+                async for count in load.batches_due(self.plan.rate / self.plan.producers):
+                    producer.poll(0)
+                    for _ in range(count):
+                        self._hand_in(producer, name)
+            except KafkaException as error:
+                load.recorder.write("died", client=name, error=error.args[0].name(), message=error.args[0].str())
+            while len(producer):  # each record has its outcome after the delivery timeout at the latest
+                producer.poll(0)
+                await asyncio.sleep(TICK_S)
+
+    def _hand_in(self, producer: Producer, name: str) -> None:
+        load, recorder = self.load, self.load.recorder
+        self.number += 1
+        key = b"%s %d" % (self.name.encode(), self.number % self.plan.keys)
+        partition, value = load.partition_of(key), recorder.new_value()
+        op = recorder.invoke("send", client=name, partition=load.partition_name(partition), values=[value])
+        try:
+            producer.produce(
+                load.topic, encode(value, self.plan.value_bytes), key, partition,
+                on_delivery=partial(self._delivered, op),
+            )  # fmt: skip
+        except Exception as error:
+            recorder.settle("send", op, "fail", error=type(error).__name__)
+            if not isinstance(error, BufferError):  # too many wait for the cluster
+                raise
+
+    def _delivered(self, op: int, error: KafkaError | None, message: Message) -> None:
+        recorder = self.load.recorder
+        if error is not None:
+            recorder.settle("send", op, "info", error=error.name(), message=error.str())
+        else:
+            recorder.settle("send", op, "ok", offset=max(message.offset() or 0, -1))
+
+
+@dataclass
+class _Member:
+    """One member after the other: each joins, reads, commits what it has read, and leaves; after the load it stays."""
+
+    plan: KafkaClients
+    load: Load
+    group: str
+    name: str
+    rng: random.Random
+    assigned: int = 0
+    """How often this member was assigned partitions: it begins anew then, where the group has come to."""
+    runs: list[tuple[int, int, list[int]]] = field(default_factory=list)
+    """Partition, first offset and values of records that were read, and not written down yet."""
+    read: dict[int, int] = field(default_factory=dict)
+    """By partition: the offset behind what was read since."""
+    committed: dict[int, int] = field(default_factory=dict)
+    op: int | None = None
+    """The commit that is under way."""
+
+    async def run(self) -> None:
+        while True:
+            await self._live()
+            await self.load.pause(self.rng.uniform(0.0, 0.5))
+
+    async def _live(self) -> None:
+        from confluent_kafka import Consumer
+
+        load, loop = self.load, asyncio.get_running_loop()
+        settings = {
+            "bootstrap.servers": load.kafka_bootstrap,
+            "group.id": self.group,
+            "client.id": self.name,
+            "session.timeout.ms": self.plan.session_timeout_ms,
+            "enable.auto.commit": False,
+            "auto.offset.reset": "earliest",
+            "on_commit": self._answered,
+            "log_level": 0,
+        }
+        consumer = Consumer(settings)
+        ends = loop.time() + self.plan.life_ms / 1000 * self.rng.uniform(0.5, 1.5)
+        try:
+            consumer.subscribe([load.topic], on_assign=self._begins, on_revoke=self._ends)
+            while load.stopping.is_set() or loop.time() < ends:
+                count = 0
+                while count < AT_ONCE and (message := consumer.poll(0)) is not None:
+                    count += 1
+                    self._take(message)
+                self._write_read()
+                self._commit(consumer)
+                await asyncio.sleep(0 if count else TICK_S)
+        finally:
+            self._ends()
+            if self.op is not None:
+                load.recorder.settle("commit", self.op, "info", error="LEFT")
+                self.op = None
+            await asyncio.to_thread(consumer.close)
+
+    def _begins(self, _consumer: Consumer, _partitions: list[TopicPartition]) -> None:
+        self.assigned += 1
+
+    def _ends(self, *_: object) -> None:
+        """The partitions are given up, or lost: their next owner commits for them. Also called by ``close``, when
+        nothing is left to write."""
+        self._write_read()
+        self.read.clear()
+        self.committed.clear()
+
+    def _take(self, message: Message) -> None:
+        partition, offset, runs = message.partition(), message.offset(), self.runs
+        if message.error() is not None or partition is None or offset is None:
+            return
+        if not runs or runs[-1][0] != partition or runs[-1][1] + len(runs[-1][2]) != offset:
+            runs.append((partition, offset, []))
+        runs[-1][2].append(decode(message.value()))
+
+    def _write_read(self) -> None:
+        """Write what was read, a line for each run of records that follow each other."""
+        recorder = self.load.recorder
+        for partition, offset, values in self.runs:
+            name, end = self.load.partition_name(partition), offset + len(values)
+            recorder.counts["poll ok"] += len(values)
+            recorder.write(
+                "poll", client=self.group, session=f"{self.name}.{self.assigned}", partition=name, offset=offset,
+                epoch=-1, values=values,
+            )  # fmt: skip
+            # "timely": who owns a partition is not asked. A member whose session is over may still be given what it has
+            # fetched, and Kafka's clients do not tell the generation under which they read.
+            recorder.write(
+                "given", group=self.group, member=self.name, partition=name, offset=offset, next=end, timely=False
+            )
+            self.read[partition] = end
+        self.runs.clear()
+
+    def _commit(self, consumer: Consumer) -> None:
+        """Begin to commit what was read, unless a commit is under way."""
+        from confluent_kafka import KafkaException, TopicPartition
+
+        load = self.load
+        if self.op is not None or self.read == self.committed:
+            return
+        offsets = dict(self.read)
+        self.op = op = load.recorder.invoke(
+            "commit", group=self.group, member=self.name, epoch=-1,
+            offsets={load.partition_name(partition): offset for partition, offset in offsets.items()},
+        )  # fmt: skip
+        try:
+            consumer.commit(
+                offsets=[TopicPartition(load.topic, *position) for position in offsets.items()], asynchronous=True
+            )
+        except KafkaException as error:
+            self.op = None
+            load.recorder.settle("commit", op, "fail", error=error.args[0].name())
+
+    def _answered(self, error: KafkaError | None, partitions: list[TopicPartition]) -> None:
+        """Called in ``poll``, and by ``close``, when nothing is waited for any more."""
+        op, self.op = self.op, None
+        if op is None:
+            return
+        recorder = self.load.recorder
+        if error is not None:
+            recorder.settle("commit", op, "info", error=error.name())
+            return
+        refused = {
+            self.load.partition_name(partition.partition): partition.error.name()
+            for partition in partitions
+            if partition.error is not None
+        }
+        recorder.settle("commit", op, "ok", refused=refused)
+        self.committed = {partition.partition: partition.offset for partition in partitions if partition.error is None}

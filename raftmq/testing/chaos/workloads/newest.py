@@ -1,0 +1,54 @@
+"""A compacted topic whose keys change all the time: the newest record of each may never be missing."""
+
+from __future__ import annotations
+
+import random
+
+from raftmq.client import Client
+from raftmq.errors import RaftmqError
+from raftmq.testing.chaos.experiment import NewestOfEachKey
+from raftmq.testing.chaos.workloads.base import Load, outcome_of
+
+REQUEST_TIMEOUT_MS = 3_000
+
+
+class Keys:
+    """One writer, and what it knows of its keys."""
+
+    def __init__(self, plan: NewestOfEachKey, load: Load, number: int, seed: int) -> None:
+        self._plan, self._load = plan, load
+        self._topic = f"{load.topic}-newest-{number + 1}"
+        self._rng = random.Random(f"{seed}/{number}")
+        self._possible: dict[bytes, set[bytes | None]] = {}
+        """Values that may be the newest of a key: the last one that was acknowledged, and what came later and is in
+        doubt. None: the key was deleted."""
+
+    async def run(self) -> None:
+        self._load.last_readings.append(self._compare)
+        async with self._load.client() as client:
+            await client.admin.create_topic(
+                self._topic, partitions=2, cleanup_policy="compact", min_dirty_percent=0, exist_ok=True
+            )
+            async with client.producer(self._topic, request_timeout_ms=REQUEST_TIMEOUT_MS) as producer:
+                async for count in self._load.batches_due(self._plan.rate):
+                    for _ in range(count):
+                        key = b"%d" % self._rng.randrange(self._plan.keys)
+                        value = None if self._rng.random() < self._plan.deleted else b"%d" % self._rng.getrandbits(60)
+                        try:
+                            await producer.send(value, key)
+                        except RaftmqError as error:
+                            if outcome_of(error) != "fail":
+                                self._possible.setdefault(key, {None}).add(value)
+                        else:
+                            self._possible[key] = {value}
+                            self._load.recorder.counts["newest ok"] += 1
+
+    async def _compare(self, client: Client) -> None:
+        """Write what a reader misses, or finds that is old."""
+        async with client.table(self._topic) as table:
+            found = dict(table)
+        wrong = [key for key, values in self._possible.items() if found.get(key) not in values]
+        wrong += sorted(found.keys() - self._possible.keys())
+        if wrong or not self._possible:
+            text = f"{self._topic}: {len(wrong)} of {len(self._possible)} keys have another value than the newest: "
+            self._load.recorder.write("amiss", message=text + ", ".join(key.decode() for key in wrong[:5]))

@@ -1,0 +1,270 @@
+"""Programs that were written for Amazon SQS, through boto3: senders of batches, and workers that change the visibility
+of single messages. Each stays with one node until a request fails, and then goes on to the next.
+
+They write the same kinds of lines into the history as raftmq's own clients. A program makes nothing of a receipt
+handle; for the history, the offset and the lease are read from it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import random
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
+from importlib.util import find_spec
+from typing import Any
+
+from raftmq.node.broker.queues.receive import pack_token, unpack_token
+from raftmq.protocols.sqs.attributes import ACCOUNT, GROUP, first_settings
+from raftmq.testing.chaos.experiment import SqsClients
+from raftmq.testing.chaos.workloads.base import BACK_OFF_S, Load, decode, encode
+from raftmq.testing.chaos.workloads.work_queue import WatchedQueue
+
+BATCH_MAX = 10
+CONNECT_S, ANSWER_S = 2, 8
+WAIT_S = 1
+WORDS = {"delete": 85, "longer": 3, "shorter": 3, "at once": 7, "desert": 2}
+"""What a worker does with a message, and how often of a hundred times."""
+REPEATED = 0.15
+"""The share of batches that are sent to a FIFO queue once more, with other bodies."""
+_TOKEN_BYTES = len(pack_token(0, 0, 0, b""))
+
+
+def why_unavailable(*, tls: bool) -> str:
+    """Why this workload cannot run here; empty: it can."""
+    if tls:
+        return "it speaks plain text only"
+    return "" if find_spec("boto3") else "it needs the package boto3: pip install 'raftmq[chaos]'"
+
+
+def prepare(endpoints: Sequence[str]) -> None:
+    """Make the clients, which takes seconds on a busy machine."""
+    for endpoint in endpoints:
+        _client(endpoint)
+
+
+@cache
+def _client(endpoint: str) -> Any:
+    """It repeats nothing by itself, and asks nobody for credentials or defaults."""
+    import boto3
+    from botocore.config import Config
+
+    config = Config(
+        connect_timeout=CONNECT_S, read_timeout=ANSWER_S, retries={"total_max_attempts": 1}, proxies={},
+        defaults_mode="legacy", max_pool_connections=128,
+    )  # fmt: skip
+    keys = dict.fromkeys(("aws_access_key_id", "aws_secret_access_key"), "chaos")  # an open cluster ignores them
+    return boto3.client("sqs", "us-east-1", endpoint_url=endpoint, config=config, **keys)
+
+
+def start(plan: SqsClients, load: Load, number: int, seed: int) -> None:
+    is_made, queue = asyncio.Event(), WatchedQueue(load, GROUP)
+    for i in range(plan.senders):
+        sender = _Sender(plan, load, f"sender-{number + 1}.{i + 1}", i, random.Random(f"{seed}/{number}/s{i}"))
+        load.start(f"sqs-send-{number}-{i}", sender.run(is_made))
+    load.start_working(f"sqs-work-{number}", _work(plan, queue, is_made, number, seed))
+
+
+async def _work(plan: SqsClients, queue: WatchedQueue, is_made: asyncio.Event, number: int, seed: int) -> None:
+    # As CreateQueue makes it of a topic that is there. SQS tells of no failures, so none are counted.
+    settings = first_settings(is_fifo=plan.fifo, is_own=False)
+    await queue.make(replace(settings, lease_ms=1000 * plan.visibility_s, expiry_is_failure=False), key_runs=plan.fifo)
+    is_made.set()
+    async with asyncio.TaskGroup() as workers:
+        for i in range(plan.workers):
+            rng = random.Random(f"{seed}/{number}/w{i}")
+            workers.create_task(_Worker(plan, queue.load, f"worker-{number + 1}.{i + 1}", i, rng).run())
+
+
+class _Failed(Exception):
+    """A request; it may have been carried out all the same."""
+
+
+@dataclass
+class _Program:
+    plan: SqsClients
+    load: Load
+    name: str
+    turn: int
+    """Counts the nodes that it has talked to, from its own first one."""
+    rng: random.Random
+    thread: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(1))
+
+    async def _ask(self, operation: str, **parameters: object) -> Any:
+        """Raises _Failed."""
+        from botocore.exceptions import BotoCoreError, ClientError
+
+        endpoint = self.load.sqs_endpoints[self.turn % len(self.load.sqs_endpoints)]
+        call = partial(getattr(_client(endpoint), operation), QueueUrl=f"{endpoint}/{ACCOUNT}/{self.load.topic}")
+        try:
+            return await asyncio.get_running_loop().run_in_executor(self.thread, partial(call, **parameters))
+        except (BotoCoreError, ClientError) as error:
+            self.turn += 1
+            raise _Failed(type(error).__name__) from error
+
+
+class _Sender(_Program):
+    """For a FIFO queue it repeats a batch under the same deduplication ids until that is answered."""
+
+    async def run(self, is_made: asyncio.Event) -> None:
+        await is_made.wait()
+        recorder = self.load.recorder
+        recorder.write("client", client=self.name, idempotent=self.plan.fifo)
+        async for count in self.load.batches_due(self.plan.rate / self.plan.senders):
+            if values := [recorder.new_value() for _ in range(min(count, BATCH_MAX))]:
+                await self._send(values)
+
+    async def _send(self, values: list[int]) -> None:
+        recorder, entries = self.load.recorder, list(map(self._entry, values))
+        op = recorder.invoke("send", client=self.name, partition=self.load.partition_name(0), values=values)
+        while not (is_sent := await self._attempt(entries)):
+            if not (await self.load.pause(BACK_OFF_S) and self.plan.fifo):
+                break
+        if not is_sent:
+            recorder.settle("send", op, "info", error="FAILED")
+            return
+        recorder.settle("send", op, "ok", offset=-1)
+        if self.plan.fifo and self.rng.random() < REPEATED:
+            self.turn += 1
+            await self._attempt([entry | {"MessageBody": "came second"} for entry in entries])
+
+    def _entry(self, value: int) -> dict[str, str]:
+        entry = {"Id": str(value), "MessageBody": encode(value, self.plan.value_bytes).decode()}
+        if self.plan.fifo:
+            entry |= {
+                "MessageGroupId": f"g{self.rng.randrange(self.plan.groups)}",
+                "MessageDeduplicationId": str(value),
+            }
+        return entry
+
+    async def _attempt(self, entries: list[dict[str, str]]) -> bool:
+        try:
+            return not (await self._ask("send_message_batch", Entries=entries)).get("Failed")
+        except _Failed:
+            return False
+
+
+@dataclass
+class _Message:
+    handle: str
+    about: dict[str, object]
+    """What the history knows its delivery by."""
+    told: dict[str, object]
+    until: int
+    """It is surely hidden until then, in the recorder's microseconds."""
+
+
+class _Worker(_Program):
+    """Works on the messages of an answer one after the other. In a FIFO queue it gives up the rest behind one that it
+    could not delete. Once the load has ended it deletes all."""
+
+    async def run(self) -> None:
+        while True:
+            try:
+                await self._work(await self._receive())
+            except _Failed as error:
+                self.load.recorder.write("died", client=self.name, error="REQUEST_FAILED", message=str(error))
+                await asyncio.sleep(BACK_OFF_S)
+
+    async def _receive(self) -> list[_Message]:
+        until = self.load.recorder.now_us + 1_000_000 * self.plan.visibility_s
+        answer = await self._ask(
+            "receive_message", MaxNumberOfMessages=BATCH_MAX, WaitTimeSeconds=WAIT_S, AttributeNames=["All"]
+        )
+        messages, partition = [], self.load.partition_name(0)
+        for message in answer.get("Messages", ()):
+            handle, attributes = message["ReceiptHandle"], message["Attributes"]
+            lease, offset, _ = unpack_token(base64.b64decode(handle)[-_TOKEN_BYTES:])
+            about = {"queue": GROUP, "client": self.name, "partition": partition, "offset": offset, "lease": lease}
+            told = {
+                "attempt": int(attributes["ApproximateReceiveCount"]),
+                "failures": 0,
+                "value": decode(message["Body"].encode()),
+                "key": attributes.get("MessageGroupId", ""),
+            }
+            messages.append(_Message(handle, about, told, until))
+        return messages
+
+    async def _work(self, messages: Sequence[_Message]) -> None:
+        """Messages that take no time are deleted together."""
+        done: list[tuple[_Message, int]] = []
+        words, weights = list(WORDS), list(WORDS.values())
+        for position, message in enumerate(messages):
+            word = "delete" if self.load.stopping.is_set() else self.rng.choices(words, weights)[0]
+            goes_on = word == "delete" or await self._delete(done) or not self.plan.fifo
+            if goes_on and self._take(message):
+                if word == "delete":
+                    done.append(self._finished(message))
+                    continue
+                goes_on = await self._take_time(message, word)
+            else:
+                goes_on = False
+            if self.plan.fifo and not goes_on:
+                await self._give_up(messages[position + 1 :])
+                break
+        await self._delete(done)
+
+    def _take(self, message: _Message) -> bool:
+        """False: it may be visible again."""
+        recorder = self.load.recorder
+        now = recorder.now_us
+        if now < message.until:
+            recorder.counts["deliver ok"] += 1
+            recorder.write("deliver", t=now, **message.about, **message.told, left=message.until - now)
+        return now < message.until
+
+    async def _take_time(self, message: _Message, word: str) -> bool:
+        """Whether the message is deleted."""
+        visibility_s = self.plan.visibility_s
+        if word == "desert":
+            return False
+        seconds, work_s = {"longer": (3 * visibility_s, 1.2 * visibility_s), "shorter": (1, 1.2), "at once": (0, 0)}[
+            word
+        ]
+        await self._change(message, seconds)
+        await self.load.pause(work_s)
+        return bool(seconds) and await self._delete([self._finished(message)])
+
+    async def _change(self, message: _Message, seconds: int) -> None:
+        recorder, alone = self.load.recorder, 1_000_000 * seconds
+        until = recorder.now_us + alone
+        message.until = min(message.until, until)
+        op = recorder.invoke("verdict", **message.about, verdict="extend", alone=alone)
+        try:
+            await self._ask("change_message_visibility", ReceiptHandle=message.handle, VisibilityTimeout=seconds)
+        except _Failed:
+            recorder.settle("verdict", op, "info", error="FAILED")
+        else:
+            message.until, now = until, recorder.now_us
+            recorder.settle("verdict", op, "ok", t=now, left=max(0, until - now))
+
+    def _finished(self, message: _Message) -> tuple[_Message, int]:
+        return message, self.load.recorder.invoke("verdict", **message.about, verdict="ack")
+
+    async def _delete(self, done: list[tuple[_Message, int]]) -> bool:
+        """Empties `done`. Whether all are surely deleted: a standard queue does not say when a handle is too old."""
+        taken, done[:] = done[:], []
+        entries = [{"Id": str(op), "ReceiptHandle": message.handle} for message, op in taken]
+        deleted: set[int] = set()
+        try:
+            with suppress(_Failed):
+                answer = await self._ask("delete_message_batch", Entries=entries) if entries else {}
+                deleted = {int(entry["Id"]) for entry in answer.get("Successful", ())}
+        finally:
+            recorder = self.load.recorder
+            for message, op in taken:
+                is_sure = op in deleted and (self.plan.fifo or recorder.now_us < message.until)
+                recorder.settle("verdict", op, "ok" if is_sure else "info")
+        return len(deleted) == len(taken)
+
+    async def _give_up(self, unseen: Sequence[_Message]) -> None:
+        entries = [
+            {"Id": str(at), "ReceiptHandle": one.handle, "VisibilityTimeout": 0} for at, one in enumerate(unseen)
+        ]
+        with suppress(_Failed):
+            if entries:
+                await self._ask("change_message_visibility_batch", Entries=entries)

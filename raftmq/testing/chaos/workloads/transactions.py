@@ -1,0 +1,99 @@
+"""Programs that send records in transactions, now and then give one up, and go on under their ids after they died."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from dataclasses import dataclass
+
+from raftmq.client import Client, RecordReceipt, Transaction
+from raftmq.errors import FencedProducer, RaftmqError
+from raftmq.testing.chaos.experiment import Transactions
+from raftmq.testing.chaos.workloads.base import Load, encode, outcome_of, reason_of
+
+TIMEOUT_MS = 10_000
+"""After which the cluster aborts what nobody ends."""
+
+
+class GivenUp(Exception):
+    """By the program itself."""
+
+
+@dataclass(slots=True)
+class Sent:
+    """A record of a transaction, which is a send of its own in the history."""
+
+    op: int
+    value: int
+    receipt: asyncio.Future[RecordReceipt]
+
+    @property
+    def is_stored(self) -> bool:
+        return self.receipt.done() and not self.receipt.cancelled() and self.receipt.exception() is None
+
+
+@dataclass
+class TransactionLoop:
+    plan: Transactions
+    load: Load
+    name: str
+    """The transactional id, too."""
+    rng: random.Random
+    number: int = 0
+
+    async def run(self) -> None:
+        plan = self.plan
+        for name in self.load.lives(self.name):
+            try:
+                async with self.load.client() as client:
+                    async for count in self.load.batches_due(plan.rate / plan.users, plan.records):
+                        for _ in range(count):
+                            await self._work(client, name)
+            except RaftmqError as error:
+                await self.load.client_died(name, error)
+
+    async def _work(self, client: Client, name: str) -> None:
+        """One transaction. Raises what ends its user."""
+        self.number += 1
+        sent: list[Sent] = []
+        is_given_up = self.rng.random() < self.plan.given_up
+        outcome, reason = "info", "CANCELLED"
+        try:
+            async with client.transaction(self.name, timeout_ms=TIMEOUT_MS) as transaction:
+                for _ in range(self.plan.records):
+                    await self._send(transaction, name, sent)
+                if is_given_up:
+                    raise GivenUp
+            outcome, reason = "ok", ""
+        except GivenUp:
+            outcome, reason = "fail", "given up"
+        except RaftmqError as error:
+            outcome, reason = outcome_of(error), reason_of(error)
+            if isinstance(error, FencedProducer):
+                raise
+        finally:
+            self._settle(sent, outcome, reason)
+
+    async def _send(self, transaction: Transaction, name: str, sent: list[Sent]) -> None:
+        load, value = self.load, self.load.recorder.new_value()
+        partition = self.rng.randrange(load.partitions)
+        op = load.recorder.invoke("send", client=name, partition=load.partition_name(partition), values=[value])
+        sent.append(Sent(op, value, asyncio.get_running_loop().create_future()))
+        sent[-1].receipt = await transaction.send(load.topic, encode(value, self.plan.value_bytes), partition=partition)
+
+    def _settle(self, sent: list[Sent], outcome: str, reason: str) -> None:
+        """Write what became of the transaction, and so of its records."""
+        recorder, load = self.load.recorder, self.load
+        for one in sent:
+            if outcome == "ok":
+                receipt = one.receipt.result()
+                offset = -1 if receipt.offset is None else receipt.offset
+                recorder.settle("send", one.op, "ok", offset=offset, epoch=receipt.batch.leader_epoch)
+            else:
+                recorder.settle("send", one.op, outcome, error=reason)
+        recorder.write(
+            "transaction", type=outcome, name=f"{self.name} {self.number}",
+            partitions=[load.partition_name(partition) for partition in range(load.partitions)],
+            stored=[one.value for one in sent if one.is_stored],
+            in_doubt=[one.value for one in sent if not one.is_stored],
+        )  # fmt: skip

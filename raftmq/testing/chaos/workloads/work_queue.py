@@ -1,0 +1,260 @@
+"""Workers of a queue group: most do their work, some fail, some sleep past their lease and then acknowledge, some take
+messages and are never heard of again.
+
+When the load ends all of them work honestly until nothing is left but what is parked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Coroutine
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from raftmq.client import Client, NewRecord
+from raftmq.client.queue import QueueMessage, QueueWorker
+from raftmq.client.queue_admin import QueueSettings
+from raftmq.errors import RaftmqError
+from raftmq.node.broker.queues.receive import unpack_token
+from raftmq.testing.chaos.experiment import WorkQueue
+from raftmq.testing.chaos.workloads.base import BACK_OFF_S, Load, decode, encode
+
+UNAVAILABLE_TIMEOUT_MS = 20_000
+READ_TIMEOUT_MS = 30_000
+BACKOFF_FIRST_MS, BACKOFF_MAX_MS = 200, 1_500
+HANDS = 6
+"""Messages that an ordinary worker works on at a time."""
+WORDS = (("ack", 78), ("retry", 8), ("release", 5), ("park", 1), ("extend", 4), ("contradict", 4))
+"""What an ordinary worker does with a message, and how often of a hundred times."""
+OWN_WORDS = (*WORDS, ("longer", 4), ("shorter", 8), ("at once", 8))
+"""The same, with leases of single messages."""
+SHORT_MS = 200
+LATE_S = 0.7
+REST_S = 1.0
+RESULT = ("result", b"")
+"""The header of records that came of a message: nothing comes of them."""
+STATES = ("ready", "leased", "delayed", "parked")
+
+
+def start(plan: WorkQueue, load: Load, number: int, seed: int) -> None:
+    load.start_working(f"work-queue-{number}", _work(plan, WatchedQueue(load, _group_name(number)), number, seed))
+
+
+def worker(plan: WorkQueue, load: Load, number: int, seed: int, position: int) -> Coroutine[Any, Any, None]:
+    """What the worker at a place in the workload does, without end."""
+    kind = _kinds(plan)[position]
+    rng = random.Random(f"{seed}/{number}/{position}")
+    return _Worker(plan, load, _group_name(number), names(plan, number)[position], kind, rng).run()
+
+
+def names(plan: WorkQueue, number: int) -> list[str]:
+    """Of all workers, by their places."""
+    return [f"{kind}-{number + 1}.{position + 1}" for position, kind in enumerate(_kinds(plan))]
+
+
+def _kinds(plan: WorkQueue) -> list[str]:
+    return ["worker"] * plan.workers + ["late"] * plan.late + ["deserter"] * plan.deserters
+
+
+def _group_name(number: int) -> str:
+    return f"workers-{number + 1}"
+
+
+async def _work(plan: WorkQueue, queue: WatchedQueue, number: int, seed: int) -> None:
+    load = queue.load
+    settings = QueueSettings(
+        ordered_by_key=plan.ordered, lease_ms=plan.lease_ms, attempts_max=plan.attempts_max,
+        backoff_first_ms=BACKOFF_FIRST_MS, backoff_max_ms=BACKOFF_MAX_MS, late_acks=plan.late_acks,
+    )  # fmt: skip
+    await queue.make(settings, key_runs=plan.key_run_max > 1)
+    async with asyncio.TaskGroup() as workers:
+        for position, name in enumerate(names(plan, number)):
+            if plan.processes:
+                workers.create_task(load.work_apart(name, plan, number, seed, position))
+            else:
+                workers.create_task(worker(plan, load, number, seed, position))
+
+
+class WatchedQueue:
+    """A queue group of the load's topic. The run waits until it is drained, and reads what is left of it."""
+
+    def __init__(self, load: Load, name: str) -> None:
+        self.load = load
+        self.name = name
+        load.is_drained.append(self.is_drained)
+        load.last_readings.append(self.read_out)
+
+    async def make(self, settings: QueueSettings, *, by_value: bool = False, key_runs: bool = False) -> None:
+        """`by_value`: its workers are told no offsets. `key_runs`: they lease several messages of a key at once."""
+        load = self.load
+        load.recorder.write(
+            "queue", queue=self.name, attempts_max=settings.attempts_max, ordered=settings.ordered_by_key,
+            expiry_fails=settings.expiry_is_failure, by_value=by_value, late_acks=settings.late_acks, key_runs=key_runs,
+        )  # fmt: skip
+        async with load.client() as client:
+            while True:
+                try:
+                    await client.queues.set_group(load.topic, self.name, settings)
+                except RaftmqError:
+                    await asyncio.sleep(BACK_OFF_S)
+                else:
+                    return
+
+    async def is_drained(self, client: Client) -> bool:
+        """Whether nothing is left but what is parked. Raises RaftmqError."""
+        _, counts = await client.queues.describe_group(self.load.topic, self.name)
+        return all(partition.backlog == partition.parked for partition in counts)
+
+    async def read_out(self, client: Client) -> None:
+        """Write what is left, and what the group says of itself. Raises RaftmqError."""
+        load = self.load
+        _, counts = await client.queues.describe_group(load.topic, self.name, timeout_ms=READ_TIMEOUT_MS)
+        for bounds in counts:
+            partition = load.partition_name(bounds.partition)
+            for state in STATES:
+                await self._read_state(client, bounds.partition, state)
+            numbers = {name: getattr(bounds, name) for name in bounds.__slots__ if name != "partition"}
+            load.recorder.write("queue-counts", queue=self.name, partition=partition, **numbers)
+
+    async def _read_state(self, client: Client, partition: int, state: str) -> None:
+        load, offset = self.load, 0
+        while True:
+            messages, following = await client.queues.peek(
+                load.topic, self.name, partition, state, offset=offset, timeout_ms=READ_TIMEOUT_MS,  # type: ignore[arg-type]
+            )  # fmt: skip
+            for message in messages:
+                load.recorder.write(
+                    "queue-left", queue=self.name, partition=load.partition_name(partition), offset=message.offset,
+                    state=state, value=decode(message.value), attempts=message.attempts, failures=message.failures,
+                    reason=message.reason,
+                )  # fmt: skip
+            if following is None:
+                return
+            offset = following
+
+
+@dataclass
+class _Worker:
+    """One worker, with a client of its own. Once the load has ended every kind of them is an ordinary one."""
+
+    plan: WorkQueue
+    load: Load
+    group: str
+    name: str
+    kind: str
+    rng: random.Random
+
+    async def run(self) -> None:
+        load = self.load
+        hands = HANDS if self.kind == "worker" else 1
+        while True:
+            try:
+                async with (
+                    load.client() as client,
+                    client.queue(
+                        load.topic, self.group, worker=self.name, prefetch=hands * self.plan.key_run_max,
+                        unavailable_timeout_ms=UNAVAILABLE_TIMEOUT_MS, key_run_max=self.plan.key_run_max,
+                    ) as worker,
+                ):  # fmt: skip
+                    await asyncio.gather(*(self._hand(worker) for _ in range(hands)))
+            except RaftmqError as error:
+                await load.client_died(self.name, error)
+
+    async def _hand(self, worker: QueueWorker) -> None:
+        async for message in worker:
+            self._note(message)
+            if self.load.stopping.is_set():
+                await self._say(message, "ack")
+            elif self.kind == "late":
+                await self.load.pause(message.lease_left_ms / 1000 + LATE_S)
+                await self._say(message, "ack")
+            elif self.kind == "deserter":
+                message.settled()
+                await self.load.pause(REST_S)
+            else:
+                await self._work(message)
+
+    async def _work(self, message: QueueMessage) -> None:
+        words, weights = zip(*(OWN_WORDS if self.plan.own_leases else WORDS), strict=True)
+        (word,) = self.rng.choices(words, weights)
+        match word:
+            case "extend":
+                await self._say(message, "extend")
+                await self._say(message, "ack")
+            case "longer":
+                # Past the end of the lease that it came in.
+                await self._say(message, "extend", 2 * self.plan.lease_ms)
+                await self.load.pause(1.3 * self.plan.lease_ms / 1000)
+                await self._say(message, "ack")
+            case "shorter" | "at once":
+                await self._say(message, "extend", SHORT_MS if word == "shorter" else 0)
+                await self.load.pause(self.rng.uniform(0, 2 * SHORT_MS) / 1000)
+                await self._say(message, "ack")
+            case "contradict":
+                # Two settlements on one delivery, the first of them twice: the second word must not count.
+                first, second = self.rng.sample(("ack", "release", "retry"), 2)
+                await self._say(message, first)
+                await self._say(message, first)
+                await self._say(message, second)
+            case _:
+                await self._say(message, word)
+
+    def _note(self, message: QueueMessage) -> None:
+        recorder = self.load.recorder
+        recorder.counts["deliver ok"] += 1
+        # The time first: a process that is stopped before it reads what is left must not seem to have it for longer.
+        now = recorder.now_us
+        recorder.write(
+            "deliver", t=now, **self._about(message), attempt=message.attempt, failures=message.failures,
+            value=decode(message.value), key=(message.key or b"").decode(), left=message.lease_left_ms * 1000,
+        )  # fmt: skip
+
+    def _about(self, message: QueueMessage) -> dict[str, object]:
+        return {
+            "queue": self.group,
+            "client": self.name,
+            "partition": self.load.partition_name(message.partition),
+            "offset": message.offset,
+            "lease": unpack_token(message.token).lease,
+        }
+
+    async def _say(self, message: QueueMessage, settlement: str, alone_ms: int | None = None) -> None:
+        """`alone_ms`: of an extension that is for this message only."""
+        recorder = self.load.recorder
+        publishes = settlement == "ack" and self.plan.ack_and_publish and RESULT not in message.headers
+        # Said again it is another one: only one of them may be published.
+        results = [recorder.new_value()] if publishes else []
+        alone = {} if alone_ms is None else {"alone": 1000 * alone_ms}
+        said = self.load.operation("verdict", **self._about(message), verdict=settlement, results=results, **alone)
+        with suppress(RaftmqError), said as answer:
+            if results:
+                await self._hand_over(message, results)
+            elif settlement == "ack":
+                await message.ack()
+            elif settlement == "release":
+                await message.release()
+            elif settlement == "retry":
+                answer["at_end"] = not await message.retry(error="as planned")
+            elif settlement == "park":
+                await message.park("planned")
+            else:
+                await message.extend(self.plan.lease_ms if alone_ms is None else alone_ms, alone=bool(alone))
+                answer |= {"t": recorder.now_us, "left": message.lease_left_ms * 1000}
+
+    async def _hand_over(self, message: QueueMessage, results: list[int]) -> None:
+        """Acknowledge and publish in one step. To the checks each message has a producer of its own, because nobody
+        promises an order between them. Raises RaftmqError.
+        """
+        partition = self.load.partition_name(message.partition)
+        client = f"{self.name} of {partition} offset {message.offset}"
+        records = [NewRecord(encode(value, 0), message.key, [RESULT]) for value in results]
+        with self.load.operation("send", client=client, partition=partition, values=results) as answer:
+            try:
+                receipt = await message.ack_and_publish(records)
+            finally:
+                message.settled()  # else it would take up room until it comes again
+            assert receipt is not None, "no key was sent by which the work could be known"
+            offset = -1 if receipt.base_offset is None else receipt.base_offset
+            answer |= {"offset": offset, "epoch": receipt.leader_epoch, "duplicate": receipt.duplicate}

@@ -1,0 +1,82 @@
+"""The properties that every history must have: each a pure function of the history, whose docstring states it. Reports
+print these statements. All checks take time linear in the number of events, except for sorting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from raftmq.common.frozen import frozen
+from raftmq.testing.history.history import History
+from raftmq.testing.history.properties import (
+    availability,
+    elections,
+    groups,
+    liveness,
+    nodes,
+    order,
+    queues,
+    records,
+    topics,
+    transactions,
+)
+from raftmq.testing.history.properties.bounds import Bounds
+from raftmq.testing.history.properties.findings import Findings
+
+
+@frozen
+class Check:
+    name: str
+    run: Callable[[History], Findings]
+    statement: str
+    """The property in words. It begins with the property's short name in the documents, if it has one."""
+
+
+_PROPERTIES: tuple[Callable[..., Findings], ...] = (
+    records.offset_agreement, records.no_duplicate, records.no_lost_write, records.delivered, records.no_phantom,
+    order.real_time_order, order.producer_order, order.fencing, order.poll_order, records.no_dirty_read,
+    order.latest_offset, order.epoch_order, records.batch_atomicity, order.log_start, records.replicas_equal,
+    nodes.metadata_versions, topics.topics, nodes.assignments, nodes.incarnations, nodes.resources,
+    queues.queue_tokens, queues.queue_no_redelivery, queues.queue_no_vanish, queues.queue_attempts,
+    queues.queue_leases, queues.queue_counts, queues.queue_key_order, queues.queue_effectively_once,
+    queues.queue_schedule,
+    groups.group_offsets, groups.group_progress, groups.group_fencing, groups.group_owners, groups.group_delivered,
+    transactions.transaction_atomicity,
+    availability.availability, elections.elections, liveness.liveness,
+)  # fmt: skip
+_BOUNDED = (
+    records.no_lost_write, records.no_dirty_read, order.log_start, availability.availability, elections.elections,
+    liveness.liveness,
+)  # fmt: skip
+"""Properties that also depend on the experiment's bounds."""
+
+
+def _name(check: Callable[..., Findings]) -> str:
+    return check.__name__.replace("_", "-")
+
+
+NAMES: tuple[str, ...] = tuple(map(_name, _PROPERTIES))
+
+
+def promised(bounds: Bounds) -> dict[str, str]:
+    """The properties for which an experiment sets a bound, with the bound in words."""
+    found: dict[str, str] = {}
+    times = (("most", bounds.unavailable_s_max), ("least", bounds.unavailable_s_min))
+    if allowed := [f"at {word} {bound:g} s" for word, bound in times if bound is not None]:
+        found["availability"] = ", ".join(allowed)
+    if bounds.elections_max is not None:
+        found["elections"] = f"at most {bounds.elections_max}"
+    return found
+
+
+def all_checks(bounds: Bounds) -> tuple[Check, ...]:
+    """All properties, in the order in which reports show them."""
+    return tuple(
+        Check(
+            _name(check),
+            partial(check, bounds=bounds) if check in _BOUNDED else check,
+            " ".join((check.__doc__ or "").split()),
+        )
+        for check in _PROPERTIES
+    )

@@ -1,0 +1,100 @@
+"""How long partitions go without acknowledgements."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterator
+from itertools import accumulate, pairwise
+from typing import NamedTuple
+
+from raftmq.testing.history.history import History, Outcome
+from raftmq.testing.history.properties.bounds import STALLS_COUNT, Bounds, judge_time
+from raftmq.testing.history.properties.findings import Findings, seconds
+
+SHORTEST_US = 100_000
+"""Shorter interruptions count as latency."""
+
+
+class Outage(NamedTuple):
+    """A time span in which records waited, and no record was acknowledged. Times are microseconds."""
+
+    begin: int
+    end: int
+
+    @property
+    def seconds(self) -> float:
+        return (self.end - self.begin) / 1e6
+
+
+def availability(history: History, bounds: Bounds) -> Findings:
+    """While faults last, no partition goes without an acknowledgement for longer than the experiment allows, though
+    records wait for one; and each does for as long as it says, where no node could have acknowledged anything."""
+    found = Findings()
+    most, least = bounds.unavailable_s_max, bounds.unavailable_s_min
+    if most is not None and all(end - begin <= most * 1e6 for begin, end in history.fault_spans):
+        most = None  # no outage can be that long
+    for partition, outage in longest_in_faults(history).items():
+        name, when = history.name(partition), f"from {seconds(outage.begin)} to {seconds(outage.end)}"
+        found.examined += (most is not None) + (least is not None)
+        if most is not None and outage.seconds > most:
+            violation = (
+                f"{name}: no acknowledgement {when}, within a fault: {outage.seconds:.1f} s; {most:g} s are allowed"
+            )
+            judge_time(history, found, violation, outage.begin, outage.end, most)
+        if least is not None and outage.seconds < least:
+            violation = (
+                f"{name}: within faults acknowledgements ceased for {outage.seconds:.1f} s at most, not for {least:g} s"
+            )
+            # If the machine stalled, a fault may have begun late, and was shorter then.
+            stalled = history.stalled_s(history.fault_spans[0][0], history.fault_spans[-1][1])
+            (found.add if outage.seconds + STALLS_COUNT * stalled < least else found.unclear.append)(violation)
+    return found
+
+
+def longest_in_faults(history: History) -> dict[int, Outage]:
+    """The longest outage within faults, for each partition that had records to acknowledge."""
+    spans, found = history.fault_spans, {}
+    if not spans:
+        return {}
+    for partition, all_outages in outages(history).items():
+        within = (
+            Outage(max(outage.begin, begin), min(outage.end, end))
+            for outage in all_outages
+            for begin, end in spans
+            if outage.begin < end and begin < outage.end
+        )
+        found[partition] = max(within, key=lambda outage: outage.seconds, default=Outage(spans[0][0], spans[0][0]))
+    return found
+
+
+def outages(history: History, shortest_us: int = SHORTEST_US) -> dict[int, list[Outage]]:
+    """The outages of each partition, in the order of time."""
+    sends = history.sends
+    rows: dict[int, tuple[array[int], array[int], array[int]]] = {}
+    for partition, invoked, returned, outcome in zip(
+        sends.partition, sends.invoked, sends.returned, sends.outcome, strict=True
+    ):
+        asked, answered, acknowledged = rows.setdefault(partition, (array("q"), array("q"), array("q")))
+        asked.append(invoked)
+        answered.append(min(returned, history.end))
+        if outcome == Outcome.OK:
+            acknowledged.append(returned)
+    return {
+        partition: [outage for outage in _outages(*rows[partition]) if outage.end - outage.begin >= shortest_us]
+        for partition in sorted(rows)
+    }
+
+
+def _outages(asked: array[int], answered: array[int], acknowledged: array[int]) -> Iterator[Outage]:
+    """Yield the outages of a partition. `asked`: when each send was invoked, in order. `answered`: when each send
+    returned, successful or not."""
+    waits_until = array("q", accumulate(answered, max))
+    row = 0
+    for before, time in pairwise([asked[0], *sorted(acknowledged), waits_until[-1]]):
+        while row < len(asked) and asked[row] <= before:
+            row += 1
+        # An outage begins when a record begins to wait, not with the last acknowledgement before.
+        if waits_until[row - 1] > before:
+            yield Outage(before, time)
+        elif row < len(asked) and asked[row] < time:
+            yield Outage(asked[row], time)

@@ -1,0 +1,71 @@
+"""How many elections faults cost."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from raftmq.testing.history.history import History
+from raftmq.testing.history.properties.bounds import STALLS_COUNT, Bounds
+from raftmq.testing.history.properties.findings import Findings, seconds
+
+PATIENCE_US = 1_000_000
+"""A stall of the machine up to this long before the last report of a leader may be the cause of the next election."""
+
+
+class Election(NamedTuple):
+    """One or more elections between two reports. ``terms``: how many terms are new. ``since``: when the previous term
+    was last reported. Times are microseconds."""
+
+    since: int
+    time: int
+    terms: int
+
+
+def elections(history: History, bounds: Bounds) -> Findings:
+    """While faults last, no partition, nor the controller, has more elections than the experiment allows. Every term
+    that a leader reports, and those before it without a winner, count one."""
+    found, most = Findings(), bounds.elections_max
+    if most is None:
+        return found
+    for partition, elections in in_faults(history).items():
+        found.examined += 1
+        count = sum(election.terms for election in elections)
+        if count <= most:
+            continue
+        name = partition if partition != "/0" else "the controller"
+        times = ", ".join(seconds(election.time) for election in elections[:5])
+        violation = f"{name}: {count} elections while faults lasted, at {times}; {most} are allowed"
+        if sum(election.terms for election in elections if not _is_excused(history, election)) > most:
+            found.add(violation)
+        else:
+            found.unclear.append(f"{violation}, but this machine stalled before them: it was too slow to tell")
+    return found
+
+
+def _is_excused(history: History, election: Election) -> bool:
+    """Whether the machine stalled long enough before the election to have delayed the leader's heartbeats."""
+    begin, end = election.since - PATIENCE_US, election.time + PATIENCE_US
+    return STALLS_COUNT * history.stalled_s(begin, election.time) > (end - begin) / 1e6
+
+
+def in_faults(history: History) -> dict[str, list[Election]]:
+    """The elections between the start of the first fault and the end of the last fault, for each partition that had a
+    leader before."""
+    if not history.fault_spans:
+        return {}
+    begin, end = history.fault_spans[0][0], history.fault_spans[-1][1]
+    terms: dict[tuple[str, int], tuple[int, int]] = {}
+    """For each partition and group: the newest term, and when a node last reported it."""
+    found: dict[str, list[Election]] = {}
+    for time, _, leads in history.observations:
+        if time > end:
+            break
+        for partition, (term, _, group) in leads.items():
+            known, reported = terms.get((partition, group), (0, 0))
+            if time < begin:
+                found.setdefault(partition, [])
+            elif known and term > known:
+                found.setdefault(partition, []).append(Election(reported, time, term - known))
+            if term >= known:
+                terms[partition, group] = term, time
+    return dict(sorted(found.items()))

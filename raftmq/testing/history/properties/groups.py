@@ -1,0 +1,225 @@
+"""O1 to O5: consumer groups, their members and their committed offsets."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
+from typing import NamedTuple, TypeVar
+
+from raftmq.testing.history.history import NOTHING, Commit, Group, History, Outcome, Ownership
+from raftmq.testing.history.properties.findings import Findings, seconds
+
+
+class _Fact(NamedTuple):
+    """An offset that was the committed offset at some time between `invoked` and `returned`."""
+
+    invoked: int
+    returned: int
+    offset: int
+    how: str
+
+
+Fact = TypeVar("Fact", Commit, _Fact)
+
+
+def _partitions(history: History) -> Iterator[tuple[Group, str]]:
+    for group in history.groups.values():
+        for partition in group.partitions:
+            yield group, partition
+
+
+def _highest_before(times: Iterable[int], facts: Iterable[Fact], rank: Callable[[Fact], int]) -> Iterator[Fact | None]:
+    """For each of `times`, in their order, the highest of the facts that had returned before."""
+    by_return = deque(sorted(facts, key=attrgetter("returned")))
+    highest = None
+    for time in times:
+        while by_return and by_return[0].returned < time:
+            fact = by_return.popleft()
+            if highest is None or rank(fact) > rank(highest):
+                highest = fact
+        yield highest
+
+
+def group_offsets(history: History) -> Findings:
+    """O1. The committed offset of a partition is a register: an answer has what some commit wrote that was not surely
+    refused, and at least the highest that was accepted before the question; nothing only where nothing was. Each answer
+    is held against all commits by their times alone, which is less than a search for one order of all operations, and
+    enough for offsets that only grow."""
+    found = Findings()
+    for group, partition in _partitions(history):
+        by_offset: dict[int, list[Commit]] = {}
+        for commit in group.commits_of(partition, Outcome.OK, Outcome.INFO):
+            by_offset.setdefault(commit.offset, []).append(commit)
+        reads = sorted(group.reads_of(partition), key=lambda read: read[0].invoked)
+        accepted = group.commits_of(partition, Outcome.OK)
+        before = _highest_before([read.invoked for read, _ in reads], accepted, attrgetter("offset"))
+        for (read, offset), highest in zip(reads, before, strict=True):
+            found.examined += 1
+            answer = f"{group.name}, {partition}: asked at {seconds(read.invoked)}, told"
+            if offset == NOTHING:
+                if highest is not None:
+                    found.add(f"{answer} nothing, though {highest.offset} was committed before")
+            elif not any(commit.invoked < read.returned for commit in by_offset.get(offset, [])):
+                found.add(f"{answer} {offset}, which no commit wrote")
+            elif highest is not None and offset < highest.offset:
+                found.add(
+                    f"{answer} {offset}, though {highest.offset} was committed before, at {seconds(highest.returned)}"
+                )
+    return found
+
+
+def group_progress(history: History) -> Findings:
+    """O2. Committed offsets only grow, unless they are reset: whatever is answered or accepted is at least what was
+    answered or accepted before the request. Commits that were under way together may count in any order; what comes
+    after them goes by the highest."""
+    found = Findings()
+    for group, partition in _partitions(history):
+        facts = [_Fact(read.invoked, read.returned, offset, "told") for read, offset in group.reads_of(partition)]
+        accepted = group.commits_of(partition, Outcome.OK)
+        facts += [_Fact(commit.invoked, commit.returned, commit.offset, "committed") for commit in accepted]
+        facts.sort()
+        before = _highest_before([fact.invoked for fact in facts], facts, attrgetter("offset"))
+        for fact, highest in zip(facts, before, strict=True):
+            found.examined += 1
+            if highest is not None and fact.offset < highest.offset:
+                found.add(
+                    f"{group.name}, {partition}: {fact.how} {fact.offset} at {seconds(fact.invoked)}, after "
+                    f"{highest.offset} was {highest.how} at {seconds(highest.returned)}"
+                )
+    return found
+
+
+def group_fencing(history: History) -> Findings:
+    """O3. A member that has lost a partition commits nothing for it: once another member had it, or has committed for
+    it under a newer epoch, no commit counts that is asked for afterwards, until the partition is given back; and before
+    any member has it, only the offset where the group begins is committed (KIP-447, KIP-848: member epochs).
+    Exceptions: a member that learns of its partitions late, under an older epoch than the commit's, has taken nothing
+    from another; a client that is no member may commit while the group has none."""
+    found = Findings()
+    for group, partition in _partitions(history):
+        _by_owner(group, partition, found)
+        _by_epoch(group, partition, found)
+    return found
+
+
+def _by_owner(group: Group, partition: str, found: Findings) -> None:
+    owned = group.owners_of(partition)
+    position = 0
+    for commit in group.commits_of(partition, Outcome.OK, Outcome.FAIL):
+        while position < len(owned) and owned[position].time < commit.invoked:
+            position += 1
+        found.examined += 1
+        if commit.outcome != Outcome.OK or not commit.member:
+            continue
+        violation = f"{group.name}, {partition}: {commit.member} committed {commit.offset} at {seconds(commit.invoked)}"
+        if not position:
+            if commit.begins is False:
+                found.add(f"{violation}, before any member had the partition")
+        elif (owner := owned[position - 1]).member != commit.member and owner.epoch >= commit.epoch:
+            found.add(f"{violation}, though {owner.member} had the partition since {seconds(owner.time)}")
+
+
+def _by_epoch(group: Group, partition: str, found: Findings) -> None:
+    accepted = [commit for commit in group.commits_of(partition, Outcome.OK) if commit.member]
+    before = _highest_before([commit.invoked for commit in accepted], accepted, attrgetter("epoch"))
+    for commit, newest in zip(accepted, before, strict=True):
+        found.examined += 1
+        if newest is not None and commit.epoch < newest.epoch and commit.member != newest.member:
+            found.add(
+                f"{group.name}, {partition}: {commit.member} committed {commit.offset} under epoch {commit.epoch} at "
+                f"{seconds(commit.invoked)}, after {newest.member} had under epoch {newest.epoch}"
+            )
+
+
+def group_owners(history: History) -> Findings:
+    """O4. A partition has one owner: no two members have it under one epoch, and a member that is given its records was
+    the last to be assigned it (KIP-848). What others commit is for O3. Exceptions: where clocks are wrong a member may
+    take its session for longer than its coordinator does; a process that joins under an instance id takes its holder's
+    place before that one can know."""
+    found = Findings()
+    for group, partition in _partitions(history):
+        owned = [ownership for ownership in group.owned if ownership.partition == partition]
+        by_epoch: dict[int, Ownership] = {}
+        for ownership in owned:
+            found.examined += 1
+            other = by_epoch.setdefault(ownership.epoch, ownership)
+            if other.member != ownership.member:
+                found.add(
+                    f"{group.name}, {partition}: {other.member} and {ownership.member} have it under epoch "
+                    f"{ownership.epoch}"
+                )
+        owners, position = group.owners_of(partition), 0
+        for given in group.given:
+            if given.partition != partition or not given.is_timely:
+                continue
+            while position < len(owners) and owners[position].time <= given.time:
+                position += 1
+            found.examined += 1
+            owner = owners[position - 1] if position else None
+            if owner is None or owner.member != given.member:
+                since = f", and {owner.member} has it since {seconds(owner.time)}" if owner else ""
+                found.add(f"{group.name}, {partition}: {given.member} is given records at {seconds(given.time)}{since}")
+    return found
+
+
+def group_delivered(history: History) -> Findings:
+    """O5. Nothing is committed that was not processed: every record below an offset that is asked to be committed was
+    processed by some member of the group before, from the offset on at which the group began. A group that commits
+    before it processes promises the opposite: no record is given twice."""
+    found = Findings()
+    starts = {history.name(partition): log.start for partition, log in history.final.items()}
+    for group in history.groups.values():
+        if group.at_most_once:
+            _given_once(group, found)
+        for partition in group.partitions:
+            commits = [commit for commit in group.commits if commit.partition == partition]
+            # If records were removed, and the history does not contain the group's first offset, the group may have
+            # begun at a later offset than 0.
+            if starts.get(partition, 0) == 0 or any(commit.begins for commit in commits):
+                _committed(group, partition, found)
+    return found
+
+
+def _given_once(group: Group, found: Findings) -> None:
+    members: dict[tuple[str, int], str] = {}
+    for given in group.given:
+        for offset in range(given.offset, given.next_offset):
+            found.examined += 1
+            if (given.partition, offset) in members:
+                before = members[given.partition, offset]
+                found.add(
+                    f"{group.name}, {given.partition}: offset {offset} is given to {given.member} at "
+                    f"{seconds(given.time)}, after {before}"
+                )
+            members[given.partition, offset] = given.member
+
+
+def _committed(group: Group, partition: str, found: Findings) -> None:
+    processed = [records for records in group.processed if records.partition == partition]
+    commits = sorted(
+        (commit for commit in group.commits if commit.partition == partition), key=lambda commit: commit.invoked
+    )
+    reached, position = 0, 0
+    ahead: dict[int, int] = {}
+    """Processed records beyond a gap: the first offset of each range, and the offset after the range."""
+    for commit in commits:
+        violation = f"{group.name}, {partition}: {commit.member} commits {commit.offset} at {seconds(commit.invoked)}"
+        while position < len(processed) and processed[position].time <= commit.invoked:
+            records = processed[position]
+            ahead[records.offset] = max(ahead.get(records.offset, 0), records.next_offset)
+            position += 1
+        found.examined += 1
+        if commit.begins:
+            if position:
+                found.add(f"{violation}, where the group is to begin anew")
+            if commit.begins_at_most is not None and commit.offset > commit.begins_at_most:
+                found.add(f"{violation}, where the group is to begin, not at {commit.begins_at_most}")
+            reached = commit.offset
+            continue
+        for offset in sorted(ahead):
+            if offset > reached:
+                break
+            reached = max(reached, ahead.pop(offset))
+        if commit.offset > reached and not group.at_most_once:
+            found.add(f"{violation}, and offset {reached} was not processed")

@@ -1,0 +1,60 @@
+"""Measures the latency of acknowledgements before the first fault, and when it is normal again after the last fault.
+The property `liveness` uses this."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from typing import NamedTuple
+
+from raftmq.testing.history import statistics
+from raftmq.testing.history.history import NEVER, History, Outcome
+
+WARM_US = 1_000_000
+"""Acknowledgements in the first second are ignored, as they include the time for connecting."""
+BASELINE_US, AFTER_US = 30_000_000, 60_000_000
+"""The time spans before the first fault and after the last fault that are measured."""
+WINDOW_US = 2_000_000
+FEWEST = 20
+"""The least number of acknowledgements for a meaningful percentile."""
+
+
+class Latency(NamedTuple):
+    """99th percentiles in milliseconds. None: there are too few acknowledgements."""
+
+    before_ms: float | None
+    at_the_end_ms: float | None
+    back: int | None
+    """When, after the last fault, the latency was at most twice the latency before the first fault again."""
+    last: int
+    """When the last record was acknowledged."""
+
+
+def measure(history: History, noise_ms: float) -> Latency | None:
+    """Measure the latencies. Returns None if no fault was healed. `noise_ms`: a latency up to this always counts as
+    normal."""
+    if not history.fault_spans or history.fault_spans[-1][1] == NEVER:
+        return None
+    first, healed = history.fault_spans[0][0], history.fault_spans[-1][1]
+    sends = history.sends
+    warm = WARM_US + (sends.invoked[0] if sends.invoked else 0)
+    acknowledged = sorted(
+        (returned, (returned - invoked) / 1000)
+        for invoked, returned, outcome in zip(sends.invoked, sends.returned, sends.outcome, strict=True)
+        if outcome == Outcome.OK
+        and (max(warm, first - BASELINE_US) <= returned < first or healed <= returned <= healed + AFTER_US)
+    )
+    times = [time for time, _ in acknowledged]
+
+    def percentile(begin: int, end: int) -> float | None:
+        within = [ms for _, ms in acknowledged[bisect_left(times, begin) : bisect_left(times, end)]]
+        return round(statistics.percentile(within, 0.99), 1) if len(within) >= FEWEST else None
+
+    last = times[-1] if times else 0
+    before = percentile(warm, first)
+    back = None
+    for begin in range(healed, max(healed, last - WINDOW_US // 2), WINDOW_US // 4) if before is not None else ():
+        now = percentile(begin, begin + WINDOW_US)
+        if now is not None and now <= 2 * max(before or 0, noise_ms):
+            back = begin
+            break
+    return Latency(before, percentile(max(healed, last - WINDOW_US), last + 1), back, last)

@@ -1,0 +1,94 @@
+"""How soon the cluster comes back after faults."""
+
+from __future__ import annotations
+
+from raftmq.testing.history.history import NEVER, History, Outcome
+from raftmq.testing.history.properties import latency
+from raftmq.testing.history.properties.bounds import Bounds, judge_time
+from raftmq.testing.history.properties.findings import Findings, seconds
+
+NOISE_MS = 250.0
+"""Latencies up to this may come from a disk that other programs use as well. An unhealthy cluster is slower."""
+
+
+def liveness(history: History, bounds: Bounds) -> Findings:
+    """After the last fault is healed the cluster comes back by itself, within a stated time: every partition has a
+    leader that says so, and takes a record again, and 99 of 100 acknowledgements take at most twice as long as before
+    the first fault, or half a second."""
+    found = Findings()
+    healed = healed_at(history)
+    if healed is None:
+        return found
+    served = healed
+    for partition in sorted(set(history.sends.partition)):
+        name = history.name(partition)
+        for what, after, bound in (
+            ("leader", first_leader(history, name, healed), bounds.leader_s),
+            ("acknowledgement", first_acknowledged(history, partition, healed), bounds.acknowledged_s),
+        ):
+            found.examined += 1
+            served = max(served, healed + round((after or 0) * 1e6))
+            if after is None:
+                violation = f"{name}: no {what} after the last fault was healed, at {seconds(healed)}"
+                judge_time(history, found, violation, healed, history.end, 0)
+            elif after > bound:
+                violation = (
+                    f"{name}: first {what} {after:.1f} s after the last fault was healed; {bound:.0f} s are allowed"
+                )
+                judge_time(history, found, violation, healed, healed + round(after * 1e6), bound)
+    _judge_latency(history, found, served, bounds.latency_s)
+    return found
+
+
+def _judge_latency(history: History, found: Findings, served: int, bound: float) -> None:
+    """Check the latency after the faults. `served`: since when every partition acknowledges records again. The check
+    needs enough acknowledgements before the faults, and a long enough time after `served`.
+    """
+    measured = latency.measure(history, NOISE_MS)
+    if measured is None or measured.before_ms is None:
+        return
+    until = measured.last if measured.back is None else measured.back
+    if measured.back is None and until - served <= bound * 1e6:
+        return
+    found.examined += 1
+    if until - served > bound * 1e6:
+        violation = (
+            f"all partitions acknowledged again at {seconds(served)}, but until {seconds(until)} the 99th percentile "
+            f"was above twice that before the first fault, {measured.before_ms:g} ms; {bound:g} s are allowed"
+        )
+        judge_time(history, found, violation, served, until, bound)
+
+
+def healed_at(history: History) -> int | None:
+    """When the last fault was healed; 0 if there was no fault. None: a fault was never healed."""
+    last = max((window.healed for window in history.windows), default=0)
+    return None if last == NEVER else last
+
+
+def first_leader(history: History, partition: str, since: int) -> float | None:
+    """Seconds from `since` until a node reported that it leads `partition`. 0 if the node had reported the same term
+    before `since`: a leader leads its term without interruption, even if it did not answer for a while.
+    """
+    led = [
+        (observation.time, (observation.node, observation.leads[partition][0]))
+        for observation in history.observations
+        if partition in observation.leads
+    ]
+    time, leader = next(((time, leader) for time, leader in led if time >= since), (None, None))
+    if time is None:
+        return None
+    return 0.0 if any(time < since and before == leader for time, before in led) else (time - since) / 1e6
+
+
+def first_acknowledged(history: History, partition: int, since: int) -> float | None:
+    """Seconds from `since` until a record of `partition` was acknowledged."""
+    sends = history.sends
+    first = min(
+        (
+            sends.returned[row]
+            for row, outcome in enumerate(sends.outcome)
+            if outcome == Outcome.OK and sends.partition[row] == partition and sends.returned[row] >= since
+        ),
+        default=None,
+    )
+    return None if first is None else (first - since) / 1e6

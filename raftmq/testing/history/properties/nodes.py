@@ -1,0 +1,118 @@
+"""C1, C3, C6: the metadata that nodes serve; and the resources that they use."""
+
+from __future__ import annotations
+
+from raftmq.testing.history.history import History, Metadata, Resources
+from raftmq.testing.history.properties.findings import Findings, seconds
+
+
+def metadata_versions(history: History) -> Findings:
+    """C1. The metadata that a process serves only gets newer; two nodes that serve the same version say the same; and
+    in the end all nodes have the same version."""
+    found = Findings()
+    newest: dict[tuple[int, int, int], int] = {}
+    first: dict[int, Metadata] = {}
+    for metadata in history.metadata:
+        if not metadata.version:
+            continue  # a node that has just started has no metadata yet
+        found.examined += 1
+        before = newest.get((metadata.node, metadata.store, metadata.boot), 0)
+        if metadata.version < before:
+            found.add(
+                f"node {metadata.node} served metadata {metadata.version} at {seconds(metadata.time)}, after {before}"
+            )
+        newest[metadata.node, metadata.store, metadata.boot] = max(before, metadata.version)
+        other = first.setdefault(metadata.version, metadata)
+        if (metadata.topics, metadata.nodes, metadata.digest) != (other.topics, other.nodes, other.digest):
+            found.add(
+                f"metadata {metadata.version} is not the same on node {other.node} (at {seconds(other.time)}) and on "
+                f"node {metadata.node} (at {seconds(metadata.time)}): {_difference(other, metadata)}"
+            )
+    versions = {served.node: served.version for served in history.metadata if served.is_last}
+    if len(set(versions.values())) > 1:
+        listed = ", ".join(f"node {node} {version}" for node, version in sorted(versions.items()))
+        found.add(f"in the end nodes serve different metadata: {listed}")
+    return found
+
+
+def _difference(served: Metadata, other: Metadata) -> str:
+    if served.nodes != other.nodes:
+        return f"nodes {list(served.nodes)} and {list(other.nodes)}"
+    names = sorted(set(served.topics) | set(other.topics))
+    name = next((name for name in names if served.topics.get(name) != other.topics.get(name)), None)
+    if name is None:
+        return f"{served.digest} and {other.digest}"
+    return f"topic {name} is {served.topics.get(name)} and {other.topics.get(name)}"
+
+
+def assignments(history: History) -> Findings:
+    """C3. Every partition is assigned to distinct nodes that the cluster knows, never to fewer than its topic asks for,
+    and in the end to exactly as many."""
+    found = Findings()
+    judged: set[tuple[int, bool]] = set()
+    for served in history.metadata:
+        # `metadata_versions` checks that nodes with the same version report the same metadata.
+        if (served.version, served.is_last) not in judged:
+            judged.add((served.version, served.is_last))
+            _assigned(found, served)
+    return found
+
+
+def _assigned(found: Findings, served: Metadata) -> None:
+    for name, topic in sorted(served.topics.items()):
+        for partition, replicas in enumerate(topic.replicas):
+            found.examined += 1
+            where = f"{name}/{partition}, in metadata {served.version} at {seconds(served.time)},"
+            if len(set(replicas)) != len(replicas):
+                found.add(f"{where} is assigned to one node twice: {list(replicas)}")
+            if unknown := [node for node in replicas if node not in served.nodes]:
+                found.add(f"{where} is assigned to unknown nodes: {unknown}")
+            # There may be more replicas while a replica is being replaced.
+            if len(replicas) < topic.factor or ((served.is_last or served.is_exact) and len(replicas) > topic.factor):
+                found.add(f"{where} has {len(replicas)} replicas, {topic.factor} are asked for")
+
+
+def incarnations(history: History) -> Findings:
+    """C6. A node's process is identified by the node's number, its disk and how often it has started there: no two
+    processes serve under the same three, and the count grows from one to the next."""
+    found = Findings()
+    processes: dict[tuple[int, int, int], int] = {}
+    newest: dict[tuple[int, int], int] = {}
+    for served in history.metadata:
+        found.examined += 1
+        process = processes.setdefault((served.node, served.store, served.boot), served.process)
+        if process != served.process:
+            found.add(
+                f"processes {process} and {served.process} both served as start {served.boot} of node {served.node}, "
+                f"the latter at {seconds(served.time)}"
+            )
+        if served.boot < newest.get((served.node, served.store), 0):
+            found.add(
+                f"node {served.node} served as its start {served.boot} at {seconds(served.time)}, after start "
+                f"{newest[served.node, served.store]}"
+            )
+        newest[served.node, served.store] = max(served.boot, newest.get((served.node, served.store), 0))
+    return found
+
+
+_MORE = {"threads": 32, "files": 48, "memory_bytes": 256 << 20}
+"""The allowed increase. Processes start threads for blocking calls when needed, up to a number that depends on the
+processors, and stores fill their caches."""
+
+
+def resources(history: History) -> Findings:
+    """Nothing piles up: when all is quiet again, the nodes have about as many threads and open files, and as much
+    memory, as before the first fault. Nodes have just started then, so that they may have more in the end: 5 % and 32
+    threads, 48 files or 256 MiB."""
+    found = Findings()
+    first: dict[int, Resources] = {}
+    for usage in history.resources:
+        before = first.setdefault(usage.node, usage)
+        if before is usage:
+            continue
+        for name, more in _MORE.items():
+            was, now = getattr(before, name), getattr(usage, name)
+            found.examined += 1
+            if now > 1.05 * was + more:
+                found.add(f"node {usage.node}: {name.replace('_', ' ')} {was:,} before the faults, {now:,} after them")
+    return found

@@ -1,0 +1,305 @@
+"""L6 to L8, L10, L11 and L13: the order of records, and where a log begins and ends."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+
+from raftmq.testing.history.history import History, Outcome
+from raftmq.testing.history.properties.bounds import Bounds
+from raftmq.testing.history.properties.findings import Findings, seconds
+
+
+def real_time_order(history: History) -> Findings:
+    """L6. Later is behind: a record that was handed in after another one had been acknowledged has the higher offset,
+    whichever producers sent the two."""
+    found, sends = Findings(), history.sends
+    rows = [row for row, outcome in enumerate(sends.outcome) if outcome == Outcome.OK and sends.offset[row] >= 0]
+    by_return = sorted(rows, key=sends.returned.__getitem__)
+    highest: dict[int, int] = {}
+    done = 0
+    for row in rows:  # rows are in the order of their invocation
+        while sends.returned[by_return[done]] < sends.invoked[row]:
+            earlier = by_return[done]
+            partition = sends.partition[earlier]
+            if partition not in highest or sends.offset[earlier] > sends.offset[highest[partition]]:
+                highest[partition] = earlier
+            done += 1
+        best = highest.get(sends.partition[row])
+        if best is not None:
+            found.examined += 1
+            if sends.offset[best] >= sends.offset[row]:
+                found.add(
+                    f"{history.name(sends.partition[row])}: {history.value(sends.value[best])} was acknowledged at "
+                    f"offset {sends.offset[best]} at {seconds(sends.returned[best])}; "
+                    f"{history.value(sends.value[row])}, sent at {seconds(sends.invoked[row])}, got offset "
+                    f"{sends.offset[row]}"
+                )
+    return found
+
+
+def producer_order(history: History) -> Findings:
+    """L7. A producer's records of one partition lie in the order in which it handed them in: those that were
+    acknowledged always, and of an idempotent producer those of unknown outcome too."""
+    found, sends = Findings(), history.sends
+    last: dict[tuple[int, int], int] = {}
+    for row, outcome in enumerate(sends.outcome):
+        if outcome == Outcome.OK and sends.offset[row] >= 0:
+            key = (sends.client[row], sends.partition[row])
+            before = last.get(key)
+            found.examined += before is not None
+            if before is not None and sends.offset[before] >= sends.offset[row]:
+                found.add(
+                    f"{history.name(key[1])}: {history.value(sends.value[row])} of {history.clients.names[key[0]]} was "
+                    f"acknowledged at offset {sends.offset[row]}, {history.value(sends.value[before])}, handed in "
+                    f"before it, at {sends.offset[before]}"
+                )
+            last[key] = row
+    for partition, log in history.final.items():
+        if partition in history.copies:
+            continue
+        newest: dict[int, int] = {}
+        for offset, value, _ in log.rows():
+            row = history.sent_row(value)
+            if row < 0 or sends.client[row] not in history.idempotent:
+                continue
+            client = sends.client[row]
+            found.examined += 1
+            highest = newest.get(client, -1)
+            if row < highest:
+                found.add(
+                    f"{history.name(sends.partition[row])} offset {offset}: {history.value(value)} of "
+                    f"{history.clients.names[client]} lies behind {history.value(sends.value[highest])}, handed in "
+                    "later"
+                )
+            newest[client] = max(highest, row)
+    return found
+
+
+def fencing(history: History) -> Findings:
+    """L7, the other half. Once a newer epoch of a producer has been acknowledged in a partition, nothing of an older
+    one is stored there: a zombie is refused, and its records do not stand behind its successor's."""
+    found = Findings()
+    if history.fences:
+        _fenced_acknowledged(history, found)
+        _fenced_stored(history, found)
+    return found
+
+
+def _fenced_acknowledged(history: History, found: Findings) -> None:
+    """Check that no record of an old epoch is acknowledged if it was sent after the acknowledgement of a newer
+    epoch."""
+    sends = history.sends
+    rows = [
+        row for row, client in enumerate(sends.client) if client in history.fences and sends.outcome[row] == Outcome.OK
+    ]
+    by_return = sorted(rows, key=sends.returned.__getitem__)
+    newest: dict[tuple[str, int], int] = {}
+    done = 0
+    for row in rows:
+        while sends.returned[by_return[done]] < sends.invoked[row]:
+            producer, epoch = history.fences[sends.client[by_return[done]]]
+            key = (producer, sends.partition[by_return[done]])
+            newest[key] = max(newest.get(key, -1), epoch)
+            done += 1
+        producer, epoch = history.fences[sends.client[row]]
+        found.examined += 1
+        if epoch < newest.get((producer, sends.partition[row]), -1):
+            found.add(
+                f"{history.name(sends.partition[row])}: {history.value(sends.value[row])} of epoch {epoch} was sent at "
+                f"{seconds(sends.invoked[row])}, after a newer epoch had been acknowledged, and acknowledged"
+            )
+
+
+def _fenced_stored(history: History, found: Findings) -> None:
+    """Check that the epochs of a producer do not fall along the log."""
+    for partition, log in sorted(history.final.items()):
+        newest: dict[str, int] = {}
+        for offset, value, _ in log.rows():
+            row = history.sent_row(value)
+            fence = history.fences.get(history.sends.client[row]) if row >= 0 else None
+            if fence is None:
+                continue
+            producer, epoch = fence
+            found.examined += 1
+            if epoch < newest.get(producer, -1):
+                found.add(f"{history.name(partition)} offset {offset}: epoch {epoch} stands behind a newer one")
+            newest[producer] = max(newest.get(producer, -1), epoch)
+
+
+def poll_order(history: History) -> Findings:
+    """L8. A consumer is given a partition's records in order, from the offset that it asked for: offsets grow by one
+    within a session, none comes twice, and none that is in the log is passed over."""
+    found, polls = Findings(), history.polls
+    last = {reader: offset - 1 for reader, offset in history.positions.items()}
+    for reader, partition, offset, time in zip(polls.reader, polls.partition, polls.offset, polls.time, strict=True):
+        before = last.get((reader, partition))
+        last[reader, partition] = offset
+        if before is None:
+            continue
+        found.examined += 1
+        if offset == before + 1:
+            continue
+        who = f"{history.name(partition)}: {history.readers.names[reader]}, at {seconds(time)},"
+        if offset <= before:
+            found.add(f"{who} was given offset {offset} after {before}")
+        elif (skipped := _first_skipped(history, partition, before, offset)) is not None:
+            found.add(f"{who} was given offset {offset} after {before}, and never {skipped}")
+    return found
+
+
+def _first_skipped(history: History, partition: int, before: int, offset: int) -> int | None:
+    log = history.final.get(partition)
+    if log is None:
+        return None if partition in history.sparse else before + 1
+    return next((o for o in range(before + 1, offset) if log.at(o) is not None), None)
+
+
+Fact = tuple[int, int, int, str]
+"""When a client learned the fact, the partition, the least end that follows from the fact, and how the client learned
+it."""
+
+
+def latest_offset(history: History) -> Findings:
+    """L10. Asking for a partition's end is linearizable: the answer covers every record that had been acknowledged, and
+    every record that a consumer had been given, before the question; and no answer is lower than one that came before
+    the question."""
+    # Sweep over time, and compare each answer with the highest end that clients knew before the request.
+    found = Findings()
+    facts = heapq.merge(_acknowledged(history), _read(history), _reported(history))
+    coming = next(facts, None)
+    least: dict[int, Fact] = {}
+    for question in sorted(history.latest):
+        while coming is not None and coming[0] < question.invoked:
+            known = least.get(coming[1])
+            if known is None or coming[2] > known[2]:
+                least[coming[1]] = coming
+            coming = next(facts, None)
+        found.examined += 1
+        fact = least.get(question.partition) if question.least < 0 else None
+        if question.high_watermark < question.least:
+            found.add(
+                f"{history.name(question.partition)}: {question.least} was asked for, {question.high_watermark} told"
+            )
+        if fact is not None and question.high_watermark < fact[2]:
+            found.add(
+                f"{history.name(question.partition)}: asked at {seconds(question.invoked)}, the end was said to be "
+                f"{question.high_watermark}, but an end of {fact[2]} had been {fact[3]} at {seconds(fact[0])}"
+            )
+    return found
+
+
+def _acknowledged(history: History) -> Iterator[Fact]:
+    sends = history.sends
+    rows = (row for row, outcome in enumerate(sends.outcome) if outcome == Outcome.OK and sends.offset[row] >= 0)
+    for row in sorted(rows, key=sends.returned.__getitem__):
+        yield sends.returned[row], sends.partition[row], sends.offset[row] + 1, "acknowledged"
+
+
+def _read(history: History) -> Iterator[Fact]:
+    polls = history.polls
+    for time, partition, offset in zip(polls.time, polls.partition, polls.offset, strict=True):
+        yield time, partition, offset + 1, "read"
+
+
+def _reported(history: History) -> Iterator[Fact]:
+    for answer in sorted(history.latest, key=lambda operation: operation.returned):
+        yield answer.returned, answer.partition, answer.high_watermark, "told"
+
+
+def epoch_order(history: History) -> Findings:
+    """L11, C4. Leader epochs do not fall along a partition's offsets, a record keeps the epoch of its receipt, no two
+    nodes say of themselves that they lead a partition in one epoch, and none goes back to an earlier one."""
+    found = Findings()
+    _along_offsets(history, found)
+    _as_acknowledged(history, found)
+    _one_leader(history, found)
+    return found
+
+
+def _along_offsets(history: History, found: Findings) -> None:
+    for partition, log in sorted(history.final.items()):
+        newest = 0
+        for offset, _, epoch in log.rows():
+            found.examined += 1
+            if epoch < newest:
+                found.add(f"{history.name(partition)} offset {offset}: epoch {epoch} after epoch {newest}")
+            newest = max(newest, epoch)
+
+
+def _as_acknowledged(history: History, found: Findings) -> None:
+    sends = history.sends
+    for row, outcome in enumerate(sends.outcome):
+        log = history.final.get(sends.partition[row])
+        if outcome != Outcome.OK or sends.offset[row] < 0 or sends.epoch[row] < 0 or log is None or not log.offset:
+            continue
+        position = sends.offset[row] - log.offset[0]
+        if 0 <= position < len(log.offset) and log.value[position] == sends.value[row]:
+            found.examined += 1
+            if log.epoch[position] != sends.epoch[row]:
+                found.add(
+                    f"{history.name(sends.partition[row])} offset {sends.offset[row]}: acknowledged in epoch "
+                    f"{sends.epoch[row]}, stored with epoch {log.epoch[position]}"
+                )
+
+
+def _one_leader(history: History, found: Findings) -> None:
+    # Keyed by group, not by partition: a new topic with the name of a deleted topic counts its epochs from the start.
+    leaders: dict[tuple[int, int], int] = {}
+    newest: dict[tuple[int, int], int] = {}
+    for observation in history.observations:
+        for partition, (term, _, group) in observation.leads.items():
+            found.examined += 1
+            other = leaders.setdefault((group, term), observation.node)
+            if other != observation.node:
+                found.add(
+                    f"{partition}: nodes {other} and {observation.node} both led epoch {term}, the "
+                    f"latter at {seconds(observation.time)}"
+                )
+            before = newest.get((observation.node, group), 0)
+            if term < before:
+                found.add(
+                    f"{partition}: node {observation.node} led epoch {term} at {seconds(observation.time)}, after "
+                    f"epoch {before}"
+                )
+            newest[observation.node, group] = max(term, before)
+
+
+REFUSAL = "OFFSET_OUT_OF_RANGE"
+
+
+def log_start(history: History, bounds: Bounds) -> Findings:
+    """L13. The start of a log only grows, and never passes its end; in a topic that keeps everything it stays 0. Who
+    asks for what lies below it gets an error, and no other records."""
+    found = Findings()
+    by_return = sorted(history.latest, key=lambda operation: operation.returned)
+    highest: dict[int, int] = {}
+    done = 0
+    for question in sorted(question for question in history.latest if question.least < 0):
+        while by_return[done].returned < question.invoked:
+            earlier = by_return[done]
+            highest[earlier.partition] = max(highest.get(earlier.partition, 0), earlier.log_start)
+            done += 1
+        found.examined += 1
+        where = (
+            f"{history.name(question.partition)}: asked at {seconds(question.invoked)}, the log was said to start at"
+        )
+        if question.log_start < highest.get(question.partition, 0):
+            found.add(f"{where} {question.log_start}, after {highest[question.partition]}")
+        if question.log_start > question.high_watermark:
+            found.add(f"{where} {question.log_start}, behind its end {question.high_watermark}")
+        if question.log_start and not bounds.retention_bytes:
+            found.add(f"{where} {question.log_start}, though nothing may be removed")
+    for partition, log in sorted(history.final.items()):
+        if not bounds.retention_bytes:
+            found.examined += 1
+            if log.start:
+                found.add(f"{history.name(partition)}: starts at {log.start} in the end, though nothing may be removed")
+    for below in history.below:
+        found.examined += 1
+        if below.told != REFUSAL:
+            found.add(
+                f"{below.partition}: a read of offset {below.offset}, below the log's start {below.start}, was "
+                f"answered with {below.told}"
+            )
+    return found

@@ -1,0 +1,471 @@
+"""Q1 to Q8 and Q10: what queue groups hand out, and what becomes of it."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping, Sequence
+
+from raftmq.testing.history.history import (
+    CLOSING,
+    ENDED,
+    NEVER,
+    Delivery,
+    History,
+    Message,
+    Outcome,
+    Queue,
+    Settlement,
+    Value,
+)
+from raftmq.testing.history.properties.findings import Findings, seconds
+
+
+def _messages(history: History) -> Iterator[tuple[Queue, list[Delivery]]]:
+    """The deliveries of each message of each queue."""
+    for queue in history.queues.values():
+        for deliveries in queue.by_message.values():
+            yield queue, deliveries
+
+
+def queue_tokens(history: History) -> Findings:
+    """Q1. A delivery token is exclusive: no token is given to two workers, at most one kind of settlement is accepted
+    on it, and none that is said when a worker has the message under a newer token, unless it repeats what was said
+    before. Acknowledgements that may come late are judged by Q5."""
+    found = Findings()
+    for queue, deliveries in _messages(history):
+        for position, delivery in enumerate(deliveries):
+            found.examined += 1
+            if position and deliveries[position - 1].lease == delivery.lease:
+                found.add(
+                    f"{queue.name}, {delivery}: lease {delivery.lease} was given out twice, at "
+                    f"{seconds(delivery.time)} too"
+                )
+            _settlements(queue, delivery, deliveries[position + 1 :], found)
+    return found
+
+
+def _settlements(queue: Queue, delivery: Delivery, newer: Sequence[Delivery], found: Findings) -> None:
+    taken: list[Settlement] = []
+    maybe: set[str] = set()
+    """The kinds of earlier settlements that may have been accepted."""
+    for settlement in queue.said(delivery):
+        if settlement.outcome == Outcome.OK and settlement.kind != "extend":
+            found.examined += 1
+            if taken and taken[0].kind != settlement.kind and not queue.may_be_late(settlement):
+                found.add(
+                    f"{queue.name}, {delivery}: of lease {delivery.lease} {taken[0].kind} was accepted, and at "
+                    f"{seconds(settlement.returned)} {settlement.kind} too"
+                )
+            taken.append(settlement)
+        outdated = next((new for new in newer if new.time < settlement.invoked), None)
+        is_excused = settlement.kind in maybe or queue.may_be_late(settlement)
+        if settlement.outcome == Outcome.OK and outdated is not None and not is_excused:
+            found.add(
+                f"{queue.name}, {delivery}: {settlement.kind} under lease {delivery.lease}, said at "
+                f"{seconds(settlement.invoked)}, was accepted, though lease {outdated.lease} had been given out at "
+                f"{seconds(outdated.time)}"
+            )
+        if settlement.outcome != Outcome.FAIL and settlement.kind != "extend":
+            maybe.add(settlement.kind)
+
+
+def queue_no_redelivery(history: History) -> Findings:
+    """Q2. What is done stays done: a message whose acknowledgement, or parking, was accepted is never handed out under
+    a newer lease. Acknowledgements that may come late are judged by Q5."""
+    found = Findings()
+    for queue, deliveries in _messages(history):
+        closed = next(
+            (
+                settlement
+                for delivery in deliveries
+                for settlement in queue.said(delivery)
+                if settlement.kind in CLOSING and settlement.outcome == Outcome.OK and not queue.may_be_late(settlement)
+            ),
+            None,
+        )
+        if closed is None:
+            continue
+        found.examined += 1
+        for given in deliveries:
+            if given.lease > closed.lease:
+                found.add(
+                    f"{queue.name}, {given}: {closed.kind} under lease {closed.lease} was accepted at "
+                    f"{seconds(closed.returned)}, and lease {given.lease} was given out at {seconds(given.time)}"
+                )
+    return found
+
+
+def queue_no_vanish(history: History) -> Findings:
+    """Q3. Nothing vanishes: an acknowledged record was, in the end, acknowledged by a worker (or it is unknown whether
+    it was), or it is parked. What is still under way when the experiment's patience ends shows nothing."""
+    found = Findings()
+    stored: dict[Message, int] = {}
+    for partition, log in history.final.items():
+        stored.update({(history.name(partition), offset): value for offset, value, _ in log.rows()})
+    sends = history.sends
+    acknowledged = {
+        sends.value[row]: (history.name(sends.partition[row]), sends.offset[row])
+        for row, outcome in enumerate(sends.outcome)
+        if outcome == Outcome.OK
+    }
+    for queue in history.queues.values():
+        if queue.counts:
+            _vanished(queue, acknowledged, stored, found)
+        elif queue.deliveries:
+            found.unclear.append(f"{queue.name}: what is left of it is not known")
+    return found
+
+
+def _vanished(queue: Queue, acknowledged: dict[int, Message], stored: dict[Message, int], found: Findings) -> None:
+    done = queue.taken("ack", Outcome.OK, Outcome.INFO)
+    values = {stored[message] for message in done if message in stored}
+    values |= {delivery.value for delivery in queue.deliveries if delivery.message in done}
+    values |= {left.value for left in queue.left.values() if left.state == "parked"}
+    pending = {left.value for left in queue.left.values() if left.state != "parked"}
+    unseen = {partition: counts["unseen"] for partition, counts in queue.counts.items()}
+    for value, (partition, offset) in acknowledged.items():
+        found.examined += 1
+        if value in values:
+            continue
+        if value in pending or unseen.get(partition, 1):
+            found.unclear.append(f"{queue.name}, {partition} offset {offset}: value {value} is still under way")
+        else:
+            found.add(
+                f"{queue.name}, {partition} offset {offset}: value {value} was stored, is not parked, "
+                "and no worker acknowledged it"
+            )
+
+
+AT_LIMIT = frozenset({"LEASE_EXPIRED", "TOO_MANY_FAILURES"})
+
+
+def queue_attempts(history: History) -> Findings:
+    """Q4. The number of a delivery is the number of grants, and failures are what failed: retries that were accepted
+    and leases that ran out. A message is parked exactly when its failures reach the limit, or a worker parks it."""
+    found = Findings()
+    for queue in history.queues.values():
+        for deliveries in queue.by_message.values():
+            _deliveries(queue, deliveries, found)
+        if queue.counts:
+            _parked(queue, found)
+    return found
+
+
+def _deliveries(queue: Queue, deliveries: Sequence[Delivery], found: Findings) -> None:
+    least = most = last = 0
+    for position, delivery in enumerate(deliveries):
+        found.examined += 1
+        where = f"{queue.name}, {delivery}: lease {delivery.lease}, attempt {delivery.attempt}"
+        if delivery.attempt <= last:
+            found.add(f"{where}, comes after attempt {last}")
+        # Workers did not receive some deliveries, because the answers were lost. These deliveries may have failed, or
+        # may have been released.
+        unseen = max(0, delivery.attempt - 1 - position)
+        if not least <= delivery.failures <= most + unseen:
+            found.add(f"{where}, has {delivery.failures} failures; {least} to {most + unseen} are known")
+        if 0 < queue.attempts_max <= delivery.failures:
+            found.add(
+                f"{where}, after {delivery.failures} failures, was handed out; {queue.attempts_max} are the limit"
+            )
+        last = max(last, delivery.attempt)
+        low, high = _failed(queue, delivery)
+        least, most = least + low, most + high
+
+
+def _failed(queue: Queue, delivery: Delivery) -> tuple[int, int]:
+    """The least and the greatest number of failures that this delivery can have caused, given that the message was
+    delivered again."""
+    ended = [
+        settlement
+        for settlement in queue.said(delivery)
+        if settlement.kind != "extend" and settlement.outcome != Outcome.FAIL
+    ]
+    sure = [result for result in ended if result.outcome == Outcome.OK and not queue.may_be_late(result)]
+    if sure:
+        return (1, 1) if sure[0].kind == "retry" else (0, 0)
+    expired = 1 if queue.expiry_fails else 0
+    return (0, 1) if ended else (expired, expired)
+
+
+def _parked(queue: Queue, found: Findings) -> None:
+    limit = queue.attempts_max
+    acked_late = queue.taken("ack", Outcome.OK, Outcome.INFO) if queue.late_acks else ()
+    for message, left in queue.left.items():
+        if left.state == "parked" and left.reason in AT_LIMIT:
+            found.examined += 1
+            if left.failures != limit:
+                found.add(
+                    f"{_named(queue, message)}: parked as {left.reason} after {left.failures} failures of {limit}"
+                )
+    for delivery in queue.deliveries:
+        for settlement in queue.said(delivery):
+            if settlement.outcome != Outcome.OK or settlement.kind not in ("retry", "park"):
+                continue
+            found.examined += 1
+            is_last = settlement.kind == "park" or 0 < limit <= delivery.failures + 1
+            is_parked = delivery.message in queue.left and queue.left[delivery.message].state in ENDED
+            if is_last and not is_parked and delivery.message not in acked_late:
+                found.add(
+                    f"{queue.name}, {delivery}: {settlement.kind} after {delivery.failures} failures did not park it"
+                )
+            if settlement.at_end and not is_last and not 0 < queue.deliveries_max <= delivery.attempt:
+                found.add(f"{queue.name}, {delivery}: at its end after {delivery.failures + 1} failures of {limit}")
+
+
+def queue_leases(history: History) -> Findings:
+    """Q5. Leases of one message do not overlap, where clocks run at one rate: no worker is given a message before the
+    moment until which, by its own monotonic clock, the holder before had it, unless that one had settled it.
+    Where acknowledgements may come late, none is accepted while another worker has the message, or will."""
+    found = Findings()
+    for queue, deliveries in _messages(history):
+        for position, delivery in enumerate(deliveries):
+            found.examined += 1
+            until = _until(queue, delivery)
+            following = deliveries[position + 1 :]
+            overlapping = next((new for new in following if delivery.time <= new.time < until), None)
+            if overlapping is not None:
+                found.add(
+                    f"{queue.name}, {delivery}: {delivery.client} had it under lease {delivery.lease} from "
+                    f"{seconds(delivery.time)} until {seconds(until)}, {overlapping.client} under lease "
+                    f"{overlapping.lease} from {seconds(overlapping.time)}"
+                )
+            if queue.late_acks:
+                _late(queue, delivery, following, found)
+    return found
+
+
+def _late(queue: Queue, delivery: Delivery, following: Sequence[Delivery], found: Findings) -> None:
+    """Whenever it was accepted, it was by `returned`; a lease that surely lasts beyond that was granted before it, and
+    then held, or after it."""
+    for settlement in queue.said(delivery):
+        if settlement.kind == "ack" and settlement.outcome == Outcome.OK:
+            found.examined += 1
+            for new in following:
+                if max(new.time, settlement.returned) < _until(queue, new):
+                    found.add(
+                        f"{queue.name}, {delivery}: ack under lease {delivery.lease} was accepted at "
+                        f"{seconds(settlement.returned)}, and {new.client} had it after that under lease {new.lease}"
+                    )
+
+
+def _until(queue: Queue, delivery: Delivery) -> int:
+    """Until when the worker had the message, by its own clock. Any settlement except an extension ends this time when
+    the worker sends it; an extension of this message alone may shorten it."""
+    until = delivery.until
+    for settlement in queue.said(delivery):
+        if settlement.kind != "extend":
+            return min(until, settlement.invoked)
+        if settlement.alone_us is not None and settlement.outcome != Outcome.FAIL:
+            until = min(until, settlement.invoked + settlement.alone_us)
+        if settlement.outcome == Outcome.OK:
+            until = max(until, settlement.until)
+    return until
+
+
+STATES = ("done", "ready", "waiting", "leased", "delayed", "parked", "unseen")
+
+
+def queue_counts(history: History) -> Findings:
+    """Q6. The numbers add up: when all is quiet the records of a partition are those done, ready, waiting, leased,
+    delayed, parked and not seen yet; what is counted as acknowledged and as retried is what workers were answered, give
+    or take what nobody knows."""
+    found = Findings()
+    numbers = {history.name(partition): log for partition, log in history.final.items()}
+    for queue in history.queues.values():
+        for partition, counts in sorted(queue.counts.items()):
+            if partition not in numbers:
+                continue
+            found.examined += 1
+            stored = numbers[partition].high_watermark - counts["start"]
+            counted = sum(counts[state] for state in STATES)
+            if counted != stored:
+                parts = ", ".join(f"{counts[state]} {state}" for state in STATES)
+                found.add(f"{queue.name}, {partition}: {stored} records, but {counted} in all: {parts}")
+            _settled(queue, partition, counts["acked"], counts["retried"], found)
+            parked = sum(left.partition == partition and left.state == "parked" for left in queue.left.values())
+            if parked != counts["parked"]:
+                found.add(f"{queue.name}, {partition}: {counts['parked']} are said to be parked, {parked} are shown")
+    return found
+
+
+def _settled(queue: Queue, partition: str, acked: int, retried: int, found: Findings) -> None:
+    for kind, counted in (("ack", acked), ("retry", retried)):
+        tokens = [
+            (settlement.token, settlement.outcome)
+            for settlement in queue.settlements
+            if settlement.partition == partition and settlement.kind == kind
+        ]
+        # Late ones of the same message are all accepted, and counted once.
+        is_once = kind == "ack" and queue.late_acks
+        sure = len({token[:2] if is_once else token for token, outcome in tokens if outcome == Outcome.OK})
+        most = len({token for token, outcome in tokens if outcome != Outcome.FAIL})
+        found.examined += 1
+        if not sure <= counted <= most:
+            found.add(f"{queue.name}, {partition}: {counted} times {kind} is counted; {sure} to {most} were accepted")
+
+
+def queue_key_order(history: History) -> Findings:
+    """Q7. A group that is ordered by key hands out a key's next message only when the one before is acknowledged or
+    parked: along the leases of a partition the offsets of a key do not fall, and a worker that had an earlier one has
+    closed it, or failed for the last time, before a later one comes. Where workers lease several of a key at once, they
+    may go back to an earlier one, but never once a later one is closed."""
+    found = Findings()
+    for queue in history.queues.values():
+        if queue.ordered:
+            _key_order(queue, found)
+    return found
+
+
+def _key_order(queue: Queue, found: Findings) -> None:
+    closed = _closed(queue)
+    last: dict[tuple[str, str], Delivery] = {}
+    furthest: dict[tuple[str, str], tuple[int, int]] = {}
+    """The highest offset of each key that is surely closed, and since when."""
+    for delivery in sorted(
+        queue.deliveries, key=lambda delivery: (delivery.partition, delivery.lease, delivery.offset)
+    ):
+        before = last.get((delivery.partition, delivery.key))
+        last[delivery.partition, delivery.key] = delivery
+        done, since = furthest.get((delivery.partition, delivery.key), (-1, 0))
+        if delivery.offset > done and (at := _closed_in_time(queue, delivery)) is not None:
+            furthest[delivery.partition, delivery.key] = delivery.offset, at
+        if before is None or (before.offset == delivery.offset and not queue.key_runs):
+            continue
+        found.examined += 1
+        where = (
+            f"{queue.name}, {delivery}, key {delivery.key!r}: under lease {delivery.lease}, at {seconds(delivery.time)}"
+        )
+        if queue.key_runs and delivery.offset <= before.offset:
+            if done > delivery.offset and since < delivery.time:
+                found.add(f"{where}, comes after offset {done} was closed")
+        elif delivery.offset < before.offset:
+            found.add(f"{where}, comes after offset {before.offset} under lease {before.lease}")
+        elif delivery.lease == before.lease and not queue.key_runs:
+            found.add(f"{where}, comes together with offset {before.offset}")
+        elif closed.get(before.message, delivery.time) > delivery.time:
+            found.add(f"{where}, comes before a worker has closed offset {before.offset}")
+
+
+def _closed_in_time(queue: Queue, delivery: Delivery) -> int | None:
+    """When its worker was told that it had closed the message, within the lease that it began with; None: never."""
+    for settlement in queue.said(delivery):
+        if settlement.kind in CLOSING and settlement.outcome == Outcome.OK and settlement.invoked < delivery.until:
+            return settlement.returned
+    return None
+
+
+def _closed(queue: Queue) -> dict[Message, int]:
+    """The earliest time at which each delivered message can have been closed. Messages that reached a final state
+    otherwise are left out: only the group knows when the last lease of such a message expired.
+    """
+    closed = {delivery.message: delivery.time + 2**62 for delivery in queue.deliveries}
+    for message, left in queue.left.items():
+        if left.state in ENDED:
+            closed.pop(message, None)
+    for settlement in queue.settlements:
+        message = (settlement.partition, settlement.offset)
+        if settlement.kind in CLOSING and settlement.outcome != Outcome.FAIL and message in closed:
+            closed[message] = min(closed[message], settlement.invoked)
+    return closed
+
+
+def queue_effectively_once(history: History) -> Findings:
+    """Q8. To acknowledge and to publish is one step: one result of a message is in the log at most, and where it is the
+    message is done, and is not handed out again. Of a message that is done, and was acknowledged with results only, one
+    is there."""
+    found = Findings()
+    wanted = {
+        value for queue in history.queues.values() for settlement in queue.settlements for value in settlement.results
+    }
+    stored: dict[Value, int] = {}
+    for log in history.final.values():
+        stored.update({value: offset for offset, value, _ in log.rows() if value in wanted})
+    whole = {history.name(partition) for partition, log in history.final.items() if not log.start}
+    for queue in history.queues.values():
+        judge_results(queue, stored, found)
+        if wanted and queue.counts:
+            _lost(queue, stored, whole, found)
+    return found
+
+
+def judge_results(queue: Queue, stored: Mapping[Value, int], found: Findings) -> None:
+    """Check that a message is done if its result is in the log. ``stored``: the offset of each result in the log."""
+    for message, settlements in _acknowledgements(queue).items():
+        there = {
+            settlement.results: settlement
+            for settlement in settlements
+            if settlement.results and settlement.results[0] in stored
+        }
+        if not there:
+            continue
+        found.examined += 1
+        first, *others = there.values()
+        where = f"{_named(queue, message)}: its result, {_placed(first, stored)}, is in the log"
+        newer = next((delivery for delivery in queue.by_message.get(message, ()) if delivery.lease > first.lease), None)
+        if others:
+            found.add(f"{where}, and so is another one, {_placed(others[0], stored)}")
+        elif newer is not None:
+            found.add(f"{where}, and lease {newer.lease} was given out, at {seconds(newer.time)}")
+        elif message in queue.left:
+            found.add(f"{where}, and it is not done, but {queue.left[message].state}")
+
+
+def _lost(queue: Queue, stored: Mapping[Value, int], whole: Container[str], found: Findings) -> None:
+    """Check that each done message has a result in the log, if all its acknowledgements had results. ``whole``:
+    partitions from which no records were removed."""
+    for message, acknowledgements in _acknowledgements(queue).items():
+        settlements = [ack for ack in acknowledgements if ack.outcome != Outcome.FAIL]
+        if not settlements or not all(settlement.results for settlement in settlements):
+            continue
+        if message in queue.left or message[0] not in whole:
+            continue
+        found.examined += 1
+        if not any(settlement.results[0] in stored for settlement in settlements):
+            last = next((settlement for settlement in settlements if settlement.outcome == Outcome.OK), settlements[-1])
+            found.add(
+                f"{_named(queue, message)}: it is done, and its result is not in the log: value {last.results[0]!r}, "
+                f"published under lease {last.lease} at {seconds(last.invoked)}, with outcome {last.outcome.name}"
+            )
+
+
+def _acknowledgements(queue: Queue) -> dict[Message, list[Settlement]]:
+    """The acknowledgements of each message, in the order in which workers sent them."""
+    found: dict[Message, list[Settlement]] = {}
+    for settlement in queue.settlements:
+        if settlement.kind == "ack":
+            found.setdefault((settlement.partition, settlement.offset), []).append(settlement)
+    return found
+
+
+def _named(queue: Queue, message: Message) -> str:
+    return f"{queue.name}, {message[0]} offset {message[1]}"
+
+
+def _placed(settlement: Settlement, stored: Mapping[Value, int]) -> str:
+    value = settlement.results[0]
+    return f"value {value!r} at offset {stored[value]} under lease {settlement.lease}"
+
+
+def queue_schedule(history: History) -> Findings:
+    """Q10. Nothing is early: a worker is handed a scheduled record no sooner than its `deliver_at_ms` says, where wall
+    clocks are right. Examined are those that a record behind them overtook: others may have waited for a worker
+    only."""
+    found = Findings()
+    for queue in history.queues.values() if history.due else ():
+        _early(queue, history.due, found)
+    return found
+
+
+def _early(queue: Queue, due: dict[int, int], found: Findings) -> None:
+    lowest: dict[str, int] = {}
+    """For each partition: the lowest lease number among the messages with higher offsets."""
+    for (partition, _), (first, *_) in reversed(queue.by_message.items()):
+        behind = lowest.get(partition, NEVER)
+        lowest[partition] = min(behind, first.lease)
+        if first.value not in due:
+            continue
+        found.examined += behind < first.lease
+        if first.time < due[first.value]:
+            found.add(
+                f"{queue.name}, {first}: it was due at {seconds(due[first.value])}, and {first.client} was given it at "
+                f"{seconds(first.time)}, under lease {first.lease}"
+            )

@@ -1,0 +1,137 @@
+"""C2 and C5: topics come and go by requests only."""
+
+from __future__ import annotations
+
+import heapq
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, pairwise
+from operator import attrgetter
+from typing import NamedTuple
+
+from raftmq.testing.history.history import NEVER, History, Outcome, TopicOperation
+from raftmq.testing.history.properties.findings import Findings, seconds
+
+KNOWS_AGAIN_US = 5_000_000
+"""How long after a fault a node may need to receive the changes that it missed."""
+HEARD_WITHIN_US = 1_000_000
+"""How long a node without a fault may need to receive a change that another node has acknowledged."""
+
+
+class _Known(NamedTuple):
+    """The certain state of a topic after a change. It applies to listings that are requested between ``begin`` and
+    ``end`` and answered by ``until``: from then on an opposite change may have happened.
+    """
+
+    begin: int
+    end: int
+    until: int
+    change: TopicOperation
+
+
+def topics(history: History) -> Findings:
+    """C2, C5. Topics come and go by requests only: a created topic is listed until it is deleted, a deleted one is not
+    listed again until it is created, of two creations without a deletion between them only one succeeds, and no topic
+    id is given twice. Any node lists what it knows, so that a listing counts only when all nodes could know."""
+    found = Findings()
+    by_name: dict[str, list[TopicOperation]] = {}
+    for operation in history.topics:
+        if operation.action != "list" and operation.outcome is not Outcome.FAIL:
+            by_name.setdefault(operation.topic, []).append(operation)
+    known: list[_Known] = []
+    for name, changes in sorted(by_name.items()):
+        made, deleted = ([c for c in changes if c.action == action] for action in ("create", "delete"))
+        _one_creation_wins(found, name, made, deleted)
+        known += [*_known(made, deleted), *_known(deleted, made)]
+    _as_answered(found, known, _in_peace(history))
+    _ids_are_unique(history, found)
+    return found
+
+
+def _ends(change: TopicOperation) -> int:
+    """The time by which the change has happened. A change with unknown outcome may happen at any time, even long after
+    its client gave up."""
+    return change.returned if change.outcome is Outcome.OK else NEVER
+
+
+def _certain(changes: Iterable[TopicOperation]) -> Iterator[TopicOperation]:
+    return (change for change in changes if change.outcome is Outcome.OK)
+
+
+def _one_creation_wins(
+    found: Findings, name: str, made: Sequence[TopicOperation], deleted: Sequence[TopicOperation]
+) -> None:
+    deleted = sorted(deleted, key=attrgetter("invoked"))
+    ended = list(accumulate(map(_ends, deleted), max))
+    for earlier, later in pairwise(sorted(_certain(made), key=attrgetter("invoked"))):
+        found.examined += 1
+        # Look for a deletion that may have happened between the two creations. It must have begun before the later
+        # creation returned; a deletion with unknown outcome may have happened, too.
+        began = bisect_left(deleted, later.returned, key=attrgetter("invoked"))
+        if not began or ended[began - 1] <= earlier.invoked:
+            found.add(f"topic {name} was created twice, at {seconds(earlier.returned)} and {seconds(later.returned)}")
+
+
+def _known(changes: Sequence[TopicOperation], opposed: Sequence[TopicOperation]) -> Iterator[_Known]:
+    """Yield the time spans in which the topic is certainly in the state that one of the `changes` created."""
+    opposed = sorted(opposed, key=_ends)
+    # For each position: the earliest start among the opposed changes from this position on.
+    begins = [*accumulate((change.invoked for change in reversed(opposed)), min, initial=NEVER)][::-1]
+    certain = sorted(_certain(changes), key=_ends)
+    for position, change in enumerate(certain):
+        end = certain[position + 1].returned if position + 1 < len(certain) else NEVER
+        until = begins[bisect_right(opposed, change.invoked, key=_ends)]
+        if change.returned + HEARD_WITHIN_US < min(end, until):
+            yield _Known(change.returned + HEARD_WITHIN_US, end, until, change)
+
+
+def _as_answered(found: Findings, known: list[_Known], listings: Iterable[TopicOperation]) -> None:
+    """Sweep over time, and compare each listing with the topics that are certainly created or deleted. `there` holds
+    these topics, keyed by the last change."""
+    known.sort(key=attrgetter("begin"))
+    there: dict[str, dict[str, _Known]] = {"create": {}, "delete": {}}
+    ends: list[tuple[int, str, str]] = []
+    reached = 0
+    for listing in sorted(listings, key=attrgetter("invoked")):
+        while reached < len(known) and known[reached].begin <= listing.invoked:
+            state = known[reached]
+            there[state.change.action][state.change.topic] = state
+            heapq.heappush(ends, (min(state.end, state.until), state.change.action, state.change.topic))
+            reached += 1
+        while ends and ends[0][0] <= listing.invoked:
+            _, action, name = heapq.heappop(ends)
+            last = there[action].get(name)  # a later change may have replaced or removed the state
+            if last is not None and min(last.end, last.until) <= listing.invoked:
+                del there[action][name]
+        made, deleted = there["create"], there["delete"]
+        found.examined += len(made) + len(deleted)
+        for names, known_of, wrong in (
+            (made.keys() - listing.topics.keys(), made, "created at {}, was not listed"),
+            (deleted.keys() & listing.topics.keys(), deleted, "deleted at {}, was listed"),
+        ):
+            for name in sorted(names):
+                if listing.returned <= known_of[name].until:
+                    violation = wrong.format(seconds(known_of[name].change.returned))
+                    found.add(f"topic {name}, {violation} at {seconds(listing.invoked)}")
+
+
+def _in_peace(history: History) -> Iterator[TopicOperation]:
+    """Yield the listings that no fault can have affected."""
+    spans = history.fault_spans
+    for operation in history.topics:
+        if operation.action == "list" and operation.outcome is Outcome.OK:
+            before = bisect_left(spans, operation.returned, key=lambda span: span[0])
+            if not before or spans[before - 1][1] + KNOWS_AGAIN_US <= operation.invoked:
+                yield operation
+
+
+def _ids_are_unique(history: History, found: Findings) -> None:
+    names: dict[int, str] = {}
+    made: dict[int, TopicOperation] = {}
+    for operation in history.topics:
+        for name, identity in operation.topics.items():
+            found.examined += 1
+            if names.setdefault(identity, name) != name:
+                found.add(f"topics {names[identity]} and {name} have one id, {identity}")
+            if operation.action == "create" and made.setdefault(identity, operation) is not operation:
+                found.add(f"two creations of topic {name} were given one id, {identity}")

@@ -1,0 +1,40 @@
+"""T1: what became of transactions."""
+
+from __future__ import annotations
+
+from raftmq.testing.history.history import History, Outcome, Transaction
+from raftmq.testing.history.properties.findings import Findings
+
+
+def transaction_atomicity(history: History) -> Findings:
+    """T1. A transaction counts as a whole, or not at all: of one that was committed, every acknowledged record can be
+    read in the end; of one that was aborted, or that nobody asked to commit, none; and where no answer told what became
+    of it, either."""
+    found = Findings()
+    if not history.transactions:
+        return found
+    there = {value for log in history.final.values() for value in log.value}
+    for transaction in history.transactions:
+        if _is_trimmed(history, transaction):
+            continue
+        found.examined += bool(transaction.stored or transaction.in_doubt)
+        missing = [value for value in transaction.stored if value not in there]
+        seen = [value for value in (*transaction.stored, *transaction.in_doubt) if value in there]
+        if transaction.outcome is Outcome.OK and missing:
+            found.add(f"{transaction.name} was committed, and lacks {_texts(history, missing)}")
+        elif transaction.outcome is Outcome.FAIL and seen:
+            found.add(f"{transaction.name} was not committed, and {_texts(history, seen)} can be read")
+        elif seen and missing:
+            found.add(f"{transaction.name}: {_texts(history, seen)} can be read, and {_texts(history, missing)} cannot")
+    return found
+
+
+def _is_trimmed(history: History, transaction: Transaction) -> bool:
+    """Some of its records may have been removed since."""
+    rows = [history.sent_row(value) for value in (*transaction.stored, *transaction.in_doubt)]
+    logs = [history.final.get(history.sends.partition[row]) for row in rows if row >= 0]
+    return any(log is None or log.start > 0 for log in logs)
+
+
+def _texts(history: History, values: list[int]) -> str:
+    return ", ".join(history.value(value) for value in values[:5])

@@ -1,0 +1,498 @@
+"""Histories as JSON lines: ``Recorder`` writes them, ``load`` reads them.
+
+Every line has ``t``, microseconds since the run began, by a single monotonic clock. Kinds of lines::
+
+    {"f": "client", "client": "producer-1", "idempotent": true}             before a client's first operation
+    {"f": "send", "type": "invoke", "op": 7, "client": ..., "partition": "records/0", "values": [12, 13], "due": 40000}
+    {"f": "send", "type": "ok", "op": 7, "offset": 40, "epoch": 3, "duplicate": false}
+    {"f": "send", "type": "fail" | "info", "op": 7, "error": "NO_LEADER"}
+    {"f": "poll", "client": ..., "session": 1, "partition": ..., "offset": 40, "epoch": 3, "values": [12, 13]}
+    {"f": "read", "client": ..., "session": 1, "partition": ..., "offset": 40}            where a session begins to read
+    {"f": "latest", "type": "invoke" | "ok" | "fail", "op": 8, "bounds": {"records/0": [start, high_watermark]}}
+    {"f": "topic", "type": ..., "op": 9, "action": "create" | "delete" | "list", "topic": ..., "topics": {name: id}}
+    {"f": "observe", "node": 1, "leads": {"records/0": [term, high_watermark, group]}}
+    {"f": "fault", "type": "inject" | "heal", "fault": 2, "name": "kill node 3"}
+    {"f": "final", "partition": ..., "offset": 0, "epoch": 1, "values": [...]}    the log after the run, in order
+    {"f": "end", "partition": ..., "start": 0, "high_watermark": 812}    the log's bounds, requested before it was read
+    {"f": "below", "partition": ..., "offset": 4, "start": 5, "told": "OFFSET_OUT_OF_RANGE"}     a read below the start
+    {"f": "replica", "node": 1, "partition": ..., "index": 900, "chain": "9f..", "end": 812, "given": {"0": "5e.."}}
+    {"f": "metadata", "node": 1, "pid": 77, "boot": 3, "version": 17, "last": false, "nodes": [1, 2, 3],
+     "topics": {"records": [4, 3, [[1, 2, 3], ...]]}}         id, replication factor, and the replicas of each partition
+    {"f": "resources", "node": 1, "threads": 30, "files": 70, "memory": 90000000}      before the faults, and at the end
+    {"f": "machine", "lag": 200, "waited": {"1": 1500}}        microseconds in the last second: see ``Strain``
+    {"f": "amiss", "message": ..., "late": false}              an error that no operation shows
+    {"f": "broken", "message": ...}                            the run was aborted
+
+    {"f": "transaction", "type": "ok" | "fail" | "info", "name": "user-1.1 7", "partitions": ["records/0"],
+     "stored": [12, 13], "in_doubt": []}         values of a transaction, each of which also has a ``send`` line
+
+Consumer groups::
+
+    {"f": "owns", "group": "readers", "member": "5f..", "epoch": 4, "partitions": ["records/0"]}   assigned
+    {"f": "given", "group": ..., "member": ..., "partition": "records/0", "offset": 7, "next": 12}   offsets 7 to 11
+    {"f": "commit", "type": "invoke", "op": 9, "group": ..., "member": ..., "epoch": 4, "offsets": {"records/0": 12},
+     "begins": ["records/0"]}                                  partitions in which the group has committed nothing yet
+    {"f": "commit", "type": "ok" | "fail" | "info", "op": 9, "refused": {"records/1": "STALE_MEMBER"}, "error": ...}
+    {"f": "committed", "type": "invoke" | "ok" | "fail", "op": 10, "group": ..., "offsets": {"records/0": 12}}   read
+
+A partition that is missing in an answer has no committed offset.
+
+Queue groups::
+
+    {"f": "queue", "queue": "workers", "attempts_max": 4, "ordered": false}                     before its first worker
+    {"f": "deliver", "queue": ..., "client": "worker-1", "partition": "records/0", "offset": 4, "lease": 17,
+     "attempt": 2, "failures": 1, "value": 12, "key": "a 3", "left": 2990000}
+    {"f": "verdict", "type": "invoke", "op": 9, "queue": ..., "client": ..., "partition": ..., "offset": 4, "lease": 17,
+     "verdict": "ack" | "release" | "retry" | "park" | "extend", "results": [13]}
+    {"f": "verdict", "type": "ok" | "fail" | "info", "op": 9, "error": "LEASE_EXPIRED", "at_end": false, "left": ...}
+    {"f": "queue-left", "queue": ..., "partition": ..., "offset": 4, "state": "parked", "value": 12, "attempts": 4,
+     "failures": 4, "reason": "TOO_MANY_FAILURES"}         each message that is not done at the end
+    {"f": "queue-counts", "queue": ..., "partition": ..., "ready": 0, ...}          the counts that the group reports
+
+``left``: how many microseconds the worker's lease of the message still lasts, by the worker's clock. A delivery token
+consists of the partition, the message's offset and the number of the lease; lease numbers rise within a partition.
+``results``: values of records to be published atomically with the acknowledgement; each also has a ``send`` line.
+A ``queue`` line may say ``"expiry_fails": false``, and ``"by_value": true``: its workers are told no offsets, and write
+a message's value for its ``offset``. ``attempts_max`` 0 is no limit. ``late_acks``, ``key_runs``: see
+``history.Queue``. An ``extend`` with ``alone`` asks for so many microseconds for this message only.
+
+A value is a number that is used only once in the whole run; -1 stands for a record that no workload wrote. ``ok`` means
+certainly done, ``fail`` certainly not done, ``info`` that the outcome is unknown. ``due``, for scheduled records: the
+time from which queues may deliver them.
+"""
+
+from __future__ import annotations
+
+import heapq
+import json
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Self, TextIO
+
+from raftmq.testing.history.history import (
+    NEVER,
+    Below,
+    Commit,
+    Delivery,
+    FinalLog,
+    Given,
+    Group,
+    History,
+    Latest,
+    Left,
+    Metadata,
+    Observation,
+    Outcome,
+    Ownership,
+    Queue,
+    Read,
+    Replica,
+    Resources,
+    Settlement,
+    Strain,
+    TopicLayout,
+    TopicOperation,
+    Transaction,
+    Window,
+)
+
+
+class Recorder:
+    """Writes a history to a file. Only one event loop may write. If a run is aborted, only the last block is lost."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._file: TextIO | None = None
+        self._buffering = 1 << 16
+        self.began_ns = time.monotonic_ns()
+        """When the run began, in nanoseconds of the monotonic clock, which all processes of a machine share."""
+        self._next_op = 0
+        self._next_value = 0
+        self.counts: Counter[str] = Counter()
+        """The numbers of finished sends and polled records, for the live view."""
+        self.errors: Counter[str] = Counter()
+
+    def begin(self) -> None:
+        """Restart the run's time from 0. Must be called before the first write."""
+        self.began_ns = time.monotonic_ns()
+
+    @classmethod
+    def of_worker(cls, path: Path, began_ns: int, first: int) -> Self:
+        """Make a recorder for a worker process that may be killed: it writes each line to the file at once. The numbers
+        of the process's operations, and its values, are higher than `first`.
+        """
+        recorder = cls(path)
+        recorder.began_ns, recorder._buffering = began_ns, 1
+        recorder._next_op = recorder._next_value = first
+        return recorder
+
+    def __enter__(self) -> Self:
+        self._file = self._path.open("w", encoding="utf-8", buffering=self._buffering)
+        return self
+
+    def __exit__(
+        self, _type: type[BaseException] | None, _error: BaseException | None, _traceback: TracebackType | None
+    ) -> None:
+        assert self._file is not None
+        self._file.close()
+        self._file = None
+
+    @property
+    def now_us(self) -> int:
+        """Microseconds since the run began."""
+        return (time.monotonic_ns() - self.began_ns) // 1000
+
+    def new_value(self) -> int:
+        self._next_value += 1
+        return self._next_value
+
+    def invoke(self, f: str, **fields: object) -> int:
+        """Write that an operation begins. Returns the operation's number."""
+        self._next_op += 1
+        self.write(f, type="invoke", op=self._next_op, **fields)
+        return self._next_op
+
+    def settle(self, f: str, op: int, outcome: str, **fields: object) -> None:
+        """Write how an operation ended: ``ok``, ``fail`` or ``info``."""
+        self.counts[f"{f} {outcome}"] += 1
+        if "error" in fields:
+            self.errors[str(fields["error"])] += 1
+        self.write(f, type=outcome, op=op, **fields)
+
+    def write(self, f: str, **fields: object) -> None:
+        """Write a line. `fields` may contain its ``t``. After the end of the run the line is dropped, as late answers
+        may still arrive then.
+        """
+        if self._file is not None:
+            self._file.write(json.dumps({"t": self.now_us, "f": f, **fields}, separators=(",", ":")) + "\n")
+
+
+def beside(path: Path, name: str) -> Path:
+    """The file to which the separate process `name` writes its part of the history at `path`."""
+    return path.with_name(f"{path.stem}-{name}{path.suffix}")
+
+
+def load(path: Path) -> History:
+    """Read a history, with the parts that other processes wrote (`beside`). An incomplete last line is ignored.
+
+    Raises OSError, and ValueError, which names the line.
+    """
+    reader = Reader()
+    parts = [_events(part) for part in (path, *sorted(path.parent.glob(beside(path, "*").name)))]
+    for where, number, event in heapq.merge(*parts, key=lambda event: event[2]["t"]) if parts[1:] else parts[0]:
+        try:
+            reader.take(event)
+        except (ValueError, KeyError, TypeError) as error:
+            raise _no_event(where, number, error) from error
+    return reader.ended()
+
+
+def _events(path: Path) -> Iterator[tuple[Path, int, Mapping[str, Any]]]:
+    """Yield every event of a file in the order of time, with the file and the line number."""
+    with path.open(encoding="utf-8") as file:
+        for number, line in enumerate(file, 1):
+            if not line.endswith("\n"):
+                break
+            try:
+                yield path, number, json.loads(line)
+            except ValueError as error:
+                raise _no_event(path, number, error) from error
+
+
+def _no_event(path: Path, number: int, error: Exception) -> ValueError:
+    return ValueError(f"{path}, line {number} is no event: {error!r}")
+
+
+def of(lines: Sequence[Mapping[str, Any]]) -> History:
+    """Make a history from events, as `load` does from a file. Tests of the properties use this."""
+    reader = Reader()
+    for line in lines:
+        reader.take(line)
+    return reader.ended()
+
+
+class Reader:
+    """Builds a history from events."""
+
+    def __init__(self) -> None:
+        self.history = History()
+        self._rows: dict[int, range] = {}
+        """The rows of each send operation that has not returned yet."""
+        self._latest: dict[int, int] = {}
+        self._topics: dict[int, TopicOperation] = {}
+        self._faults: dict[int, int] = {}
+        queues, groups = _QueueReader(self.history.queues), _GroupReader(self.history.groups)
+        self._queues = queues
+        self._take = {
+            "client": self._client, "send": self._send, "poll": self._poll, "latest": self._latest_bounds,
+            "topic": self._topic, "observe": self._observe, "fault": self._fault, "final": self._final,
+            "end": self._end, "replica": self._replica, "amiss": self._amiss, "metadata": self._metadata,
+            "resources": self._resources, "machine": self._machine, "below": self._below,
+            "broken": self._broken, "read": self._read_from, "transaction": self._transaction,
+            "queue": queues.queue, "deliver": queues.deliver, "verdict": queues.settlement, "queue-left": queues.left,
+            "queue-counts": queues.counts,
+            "owns": groups.owns, "given": groups.given, "commit": groups.commit, "committed": groups.committed,
+        }  # fmt: skip
+
+    def take(self, event: Mapping[str, Any]) -> None:
+        history = self.history
+        history.events += 1
+        history.end = max(history.end, event["t"])
+        take = self._take.get(event["f"])
+        if take is not None:  # a later version may write kinds of lines that this version does not know
+            take(event)
+
+    def ended(self) -> History:
+        """The history, once all events are taken."""
+        self._queues.place(self.history)
+        return self.history
+
+    def _client(self, event: Mapping[str, Any]) -> None:
+        client = self.history.clients.of(event["client"])
+        if event.get("idempotent"):
+            self.history.idempotent.add(client)
+        if "producer" in event:
+            self.history.fences[client] = (event["producer"], event["epoch"])
+
+    def _send(self, event: Mapping[str, Any]) -> None:
+        sends = self.history.sends
+        if event["type"] == "invoke":
+            values = event["values"]
+            count, first = len(values), len(sends)
+            for column, number in (
+                (sends.op, event["op"]),
+                (sends.client, self.history.clients.of(event["client"])),
+                (sends.partition, self.history.partitions.of(event["partition"])),
+                (sends.invoked, event["t"]),
+                (sends.returned, NEVER),
+                (sends.outcome, Outcome.INFO),
+                (sends.offset, -1),
+                (sends.epoch, -1),
+            ):
+                column.extend([number] * count)
+            sends.value.extend(values)
+            if "due" in event:
+                self.history.due.update(dict.fromkeys(values, event["due"]))
+            self._rows[event["op"]] = range(first, first + count)
+            self.history.events += count - 1
+            return
+        outcome = Outcome[event["type"].upper()]
+        offset = event.get("offset", -1)
+        for position, row in enumerate(self._rows.pop(event["op"])):
+            sends.returned[row] = event["t"]
+            sends.outcome[row] = outcome
+            sends.epoch[row] = event.get("epoch", -1)
+            if offset is not None and offset >= 0:
+                sends.offset[row] = offset + position
+
+    def _poll(self, event: Mapping[str, Any]) -> None:
+        polls, values = self.history.polls, event["values"]
+        count = len(values)
+        reader = self.history.readers.of(f"{event['client']} session {event['session']}")
+        polls.reader.extend([reader] * count)
+        polls.partition.extend([self.history.partitions.of(event["partition"])] * count)
+        polls.time.extend([event["t"]] * count)
+        polls.offset.extend(range(event["offset"], event["offset"] + count))
+        polls.value.extend(values)
+        polls.epoch.extend([event["epoch"]] * count)
+        self.history.events += count - 1
+
+    def _read_from(self, event: Mapping[str, Any]) -> None:
+        reader = self.history.readers.of(f"{event['client']} session {event['session']}")
+        self.history.positions[reader, self.history.partitions.of(event["partition"])] = event["offset"]
+
+    def _final(self, event: Mapping[str, Any]) -> None:
+        log, values = self._final_of(event["partition"]), event["values"]
+        log.offset.extend(range(event["offset"], event["offset"] + len(values)))
+        log.value.extend(values)
+        log.epoch.extend([event["epoch"]] * len(values))
+        self.history.events += len(values) - 1
+
+    def _end(self, event: Mapping[str, Any]) -> None:
+        log = self._final_of(event["partition"])
+        log.start, log.high_watermark = event["start"], event["high_watermark"]
+
+    def _final_of(self, name: str) -> FinalLog:
+        return self.history.final.setdefault(self.history.partitions.of(name), FinalLog())
+
+    def _latest_bounds(self, event: Mapping[str, Any]) -> None:
+        if event["type"] == "invoke":
+            self._latest[event["op"]] = event["t"]
+            return
+        invoked = self._latest.pop(event["op"])
+        for name, (start, high_watermark) in event.get("bounds", {}).items():
+            partition = self.history.partitions.of(name)
+            self.history.latest.append(Latest(invoked, event["t"], partition, start, high_watermark))
+
+    def _topic(self, event: Mapping[str, Any]) -> None:
+        if event["type"] == "invoke":
+            operation = TopicOperation(event["action"], event.get("topic", ""), event["t"])
+            self._topics[event["op"]] = operation
+            self.history.topics.append(operation)
+            return
+        operation = self._topics.pop(event["op"])
+        operation.returned, operation.outcome = event["t"], Outcome[event["type"].upper()]
+        operation.topics, operation.error = event.get("topics", {}), event.get("error", "")
+
+    def _observe(self, event: Mapping[str, Any]) -> None:
+        self.history.observations.append(Observation(event["t"], event["node"], event["leads"]))
+
+    def _fault(self, event: Mapping[str, Any]) -> None:
+        windows = self.history.windows
+        if event["type"] == "inject":
+            self._faults[event["fault"]] = len(windows)
+            windows.append(Window(event["name"], event["t"], NEVER))
+        else:
+            index = self._faults.pop(event["fault"])
+            # The name at the end of a fault also contains the affected nodes.
+            windows[index] = windows[index]._replace(healed=event["t"], name=event.get("name", windows[index].name))
+
+    def _amiss(self, event: Mapping[str, Any]) -> None:
+        (self.history.late if event.get("late") else self.history.amiss).append(event["message"])
+
+    def _transaction(self, event: Mapping[str, Any]) -> None:
+        outcome = Outcome[event["type"].upper()]
+        found = Transaction(event["name"], outcome, event["stored"], event["in_doubt"])
+        self.history.transactions.append(found)
+        self.history.sparse.update(map(self.history.partitions.of, event["partitions"]))
+
+    def _broken(self, event: Mapping[str, Any]) -> None:
+        self.history.broken.append(event["message"])
+
+    def _metadata(self, event: Mapping[str, Any]) -> None:
+        topics = {
+            name: TopicLayout(identity, factor, tuple(tuple(replicas) for replicas in partitions))
+            for name, (identity, factor, partitions) in event["topics"].items()
+        }
+        known = event["t"], event["node"], event["pid"], event["boot"], event["version"], tuple(event["nodes"])
+        self.history.metadata.append(Metadata(*known, topics, event["last"]))
+
+    def _resources(self, event: Mapping[str, Any]) -> None:
+        self.history.resources.append(Resources(event["node"], event["threads"], event["files"], event["memory"]))
+
+    def _machine(self, event: Mapping[str, Any]) -> None:
+        self.history.strain.append(Strain(event["t"], event["lag"], max(event["waited"].values(), default=0)))
+
+    def _below(self, event: Mapping[str, Any]) -> None:
+        self.history.below.append(Below(event["partition"], event["offset"], event["start"], event["told"]))
+
+    def _replica(self, event: Mapping[str, Any]) -> None:
+        given = event.get("given")
+        fingerprints = None if given is None else {int(first): digest for first, digest in given.items()}
+        self.history.replicas.append(
+            Replica(event["node"], event["partition"], event["index"], event["chain"], event["end"], fingerprints)
+        )
+
+
+class _QueueReader:
+    """Reads the lines on queue groups."""
+
+    def __init__(self, queues: dict[str, Queue]) -> None:
+        self._queues = queues
+        self._settlements: dict[int, Settlement] = {}
+        self._by_value: list[Queue] = []
+
+    def queue(self, event: Mapping[str, Any]) -> None:
+        queue = self._queues[event["queue"]] = Queue(
+            event["queue"], event["attempts_max"], event["ordered"], expiry_fails=event.get("expiry_fails", True),
+            late_acks=event.get("late_acks", False), key_runs=event.get("key_runs", False),
+        )  # fmt: skip
+        if event.get("by_value"):
+            self._by_value.append(queue)
+
+    def place(self, history: History) -> None:
+        """Give messages that are known by their values the offsets of these in the last reading. One that is not there
+        gets an offset of its own below 0."""
+        logs = history.final.values() if self._by_value else ()
+        offsets = {value: offset for log in logs for offset, value, _ in log.rows()}
+        for queue in self._by_value:
+            queue.deliveries = [
+                one._replace(offset=offsets.get(one.offset, -2 - one.offset)) for one in queue.deliveries
+            ]
+            for settlement in queue.settlements:
+                settlement.offset = offsets.get(settlement.offset, -2 - settlement.offset)
+
+    def deliver(self, event: Mapping[str, Any]) -> None:
+        self._queues[event["queue"]].deliveries.append(
+            Delivery(
+                event["t"], event["client"], event["partition"], event["offset"], event["lease"], event["attempt"],
+                event["failures"], event["value"], event["key"], event["t"] + event["left"],
+            )
+        )  # fmt: skip
+
+    def settlement(self, event: Mapping[str, Any]) -> None:
+        if event["type"] == "invoke":
+            settlement = Settlement(
+                event["verdict"], event["partition"], event["offset"], event["lease"], event["t"],
+                results=tuple(event.get("results", ())), alone_us=event.get("alone"),
+            )  # fmt: skip
+            self._settlements[event["op"]] = settlement
+            self._queues[event["queue"]].settlements.append(settlement)
+            return
+        settlement = self._settlements.pop(event["op"])
+        settlement.returned, settlement.outcome = event["t"], Outcome[event["type"].upper()]
+        settlement.at_end = event.get("at_end", False)
+        if left := event.get("left", 0):  # with 0, the answer may be old: the worker may have been paused
+            settlement.until = event["t"] + left
+
+    def left(self, event: Mapping[str, Any]) -> None:
+        left = Left(
+            event["partition"], event["offset"], event["state"], event["value"], event["attempts"], event["failures"],
+            event["reason"],
+        )  # fmt: skip
+        self._queues[event["queue"]].left[left.partition, left.offset] = left
+
+    def counts(self, event: Mapping[str, Any]) -> None:
+        counts = {name: number for name, number in event.items() if isinstance(number, int)}
+        self._queues[event["queue"]].counts[event["partition"]] = counts
+
+
+class _GroupReader:
+    """Reads the lines on consumer groups."""
+
+    def __init__(self, groups: dict[str, Group]) -> None:
+        self._groups = groups
+        self._commits: dict[int, dict[str, Commit]] = {}
+        self._reads: dict[int, int] = {}
+
+    def _group(self, event: Mapping[str, Any]) -> Group:
+        name = event["group"]
+        return self._groups.setdefault(name, Group(name))
+
+    def owns(self, event: Mapping[str, Any]) -> None:
+        owned = self._group(event).owned
+        owned += [Ownership(event["t"], event["member"], event["epoch"], name) for name in event["partitions"]]
+
+    def given(self, event: Mapping[str, Any]) -> None:
+        group = self._group(event)
+        records = event["offset"], event["next"], event.get("timely", True)
+        group.given.append(Given(event["t"], event["member"], event["partition"], *records))
+        group.processed.append(group.given[-1])
+
+    def commit(self, event: Mapping[str, Any]) -> None:
+        if event["type"] == "invoke":
+            made = {
+                name: Commit(
+                    event["member"], event["epoch"], name, offset, event["t"],
+                    begins=name in event["begins"] if "begins" in event else None,
+                )
+                for name, offset in event["offsets"].items()
+            }  # fmt: skip
+            self._commits[event["op"]] = made
+            self._group(event).commits += made.values()
+            return
+        refused = event.get("refused", {})
+        for name, commit in self._commits.pop(event["op"]).items():
+            commit.returned = event["t"]
+            commit.outcome = Outcome.FAIL if name in refused else Outcome[event["type"].upper()]
+
+    def committed(self, event: Mapping[str, Any]) -> None:
+        if event["type"] == "invoke":
+            self._reads[event["op"]] = event["t"]
+            return
+        invoked = self._reads.pop(event["op"])
+        if event["type"] == "ok":
+            self._group(event).reads.append(Read(invoked, event["t"], event["offsets"]))

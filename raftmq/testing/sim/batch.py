@@ -1,0 +1,321 @@
+"""Many seeds over all cores: what they amount to, the file that keeps it, and how a failure is shrunk.
+
+``Results`` adds up all batches on one state of the code. Its file is replaced as a whole every few seconds, so that a
+batch that is ended loses next to nothing; the hash of the simulated code stands in it, and another hash starts it anew.
+Several batches may add to one file at a time. No seed counts twice.
+
+``shrink`` leaves out faults of a plan for as long as it still fails (ddmin, Zeller and Hildebrandt 2002). What the plan
+draws at random was drawn ahead, so that a run with some faults left out is the same run otherwise. The failure may be
+another one afterwards, which is printed.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import gc
+import json
+import multiprocessing
+import os
+import signal
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from hashlib import blake2b
+from itertools import count, islice
+from pathlib import Path
+from typing import Any
+
+from raftmq.testing.sim.group_plan import Life
+from raftmq.testing.sim.pairs.features import PAIR_STATES
+from raftmq.testing.sim.plan import KINDS, MEMBER_KINDS, Plan, Step, draw
+from raftmq.testing.sim.queueing import WorkerFault
+from raftmq.testing.sim.simulation import Result, run_plan, run_seed
+from raftmq.testing.sim.world.network import NetworkConditions
+
+PACKAGE = Path(__file__).parents[2]
+APART = ("__main__.py", "blocking.py", "cli", "protocols", "server", "testing/chaos")
+"""Parts of the package that no simulation comes near. Any other one may decide what becomes of a seed."""
+
+WORTH_REACHING = (
+    "leaders elected", "leader changes with uncommitted entries", "truncations", "suspect disks",
+    "suspect replicas cleared", "records acknowledged", "records retried", "duplicates answered", "records consumed",
+    "bounds answered", "topics created", "topics deleted", "catch-ups from disk", "call NOT_ENOUGH_REPLICAS",
+    "records unknown", "records failed", "entries shared by requests", "records published", "bindings changed",
+    "snapshots installed", "snapshots installed under a leader change", "snapshots interrupted by a crash",
+    "snapshots resumed", "trims applied", "reads below the log start", "damaged replicas started over",
+    "disks put back",
+    "nodes added", "nodes removed",
+    "members started", "members killed", "members overslept", "members stopped for a while", "members fenced",
+    "partitions taken up", "partitions lost", "records processed by members", "committed offsets answered",
+    "group commits ok", "group commits failed", "group commits unknown",
+    "messages handed out", "messages parked", "messages redriven", "messages gone", "queues sought", "queue pause",
+    "queue cancel", "queue peek", "records held beside the log", "settlement ack taken", "settlement retry taken",
+    "settlement release taken", "settlement park taken", "settlement extend taken", "settlement LEASE_EXPIRED",
+    "settlements DUPLICATE", "settlements PARKED", "settlements DROPPED", "settlements under another leader",
+    "leases run out",
+    "leases run out while a worker was stopped", "call QUEUE_PAUSED", "workers: kill", "workers: pause", "workers: cut",
+    "results published", "publications told", "publications told as duplicates", "publications repeated",
+    "publications of several messages", "publications that overlap", "publications of work done before",
+    "publications with other records refused", "publication LEASE_EXPIRED", "publications in doubt that counted",
+    "publications in doubt that did not count",
+    "dead letters copied", "dead letters removed", "dead letters copied by another leader",
+    "dead letters of a message parked again",
+    "messages swept as EXPIRED", "messages swept as OVERFLOWED", "messages swept as PURGED",
+    "messages parked as EXPIRED", "messages parked as OVERFLOWED", "messages parked as TOO_MANY_DELIVERIES",
+    "messages given back unseen", "leases of single messages prolonged", "leases of single messages shortened",
+    "leases of single messages ended at once", "late acknowledgements taken",
+    "late acknowledgements of what another has", "messages leased behind one of their key",
+    "messages left to run to acknowledge", "records left out for their ids",
+    "call QUEUE_FULL", "call OVERFLOW_DROPPED", "publication OVERFLOW_DROPPED", "records dropped for newer ones",
+)  # fmt: skip
+"""States that a batch should come through; one that is never reached is a hole in the workload."""
+
+SEEDS_A_PROCESS = 1_000
+"""After so many a process is replaced by a fresh one."""
+
+
+def sources() -> Iterator[Path]:
+    for file in sorted(PACKAGE.rglob("*.py")):
+        if not any(file.is_relative_to(PACKAGE / part) for part in APART):
+            yield file
+
+
+def source_hash() -> str:
+    """16 hexadecimal digits over every module that takes part."""
+    digest = blake2b(digest_size=8)
+    for file in sources():
+        digest.update(str(file.relative_to(PACKAGE)).encode() + b"\0" + file.read_bytes())
+    return digest.hexdigest()
+
+
+@dataclass(slots=True)
+class Summary:
+    """What became of some seeds, none of which counts twice. Times in seconds."""
+
+    source: str
+    clean: set[int] = field(default_factory=set)
+    events: int = 0
+    virtual_ms: int = 0
+    cpu_s: float = 0.0
+    faults: Counter[str] = field(default_factory=Counter)
+    states: Counter[str] = field(default_factory=Counter)
+    failures: dict[int, str] = field(default_factory=dict)
+    """What was wrong, by seed."""
+
+    def add(self, result: Result, seconds: float) -> None:
+        """One more seed, that took `seconds` of a core, unless it is known."""
+        if self.has(result.seed):
+            return
+        self.events += result.events
+        self.virtual_ms += result.virtual_ms
+        self.cpu_s += seconds
+        self.faults.update(result.faults)
+        self.states.update(result.states)
+        if result.passed:
+            self.clean.add(result.seed)
+        else:
+            self.failures[result.seed] = result.error
+
+    def has(self, seed: int) -> bool:
+        return seed in self.clean or seed in self.failures
+
+    def next_seeds(self, number: int) -> list[int]:
+        """The lowest seeds that have not run yet."""
+        return list(islice((seed for seed in count() if not self.has(seed)), number))
+
+    @property
+    def seeds(self) -> int:
+        return len(self.clean) + len(self.failures)
+
+    @property
+    def speed(self) -> float:
+        """Events per second and core."""
+        return self.events / self.cpu_s if self.cpu_s else 0.0
+
+    @property
+    def holes(self) -> list[str]:
+        """Faults that never fired, and states that were never reached."""
+        kinds = [kind for kind in (*KINDS, *MEMBER_KINDS) if not self.faults[kind]]
+        return kinds + [state for state in (*WORTH_REACHING, *PAIR_STATES) if not self.states[state]]
+
+    def as_json(self) -> dict[str, Any]:
+        return {
+            "source": self.source,
+            "seeds": self.seeds,
+            "failed": [{"seed": seed, "error": error} for seed, error in sorted(self.failures.items())],
+            "events": self.events,
+            "virtual_seconds": self.virtual_ms / 1000,
+            "cpu_seconds": round(self.cpu_s, 3),
+            "events_per_second_and_core": round(self.speed),
+            "faults": dict(sorted(self.faults.items())),
+            "states": dict(sorted(self.states.items())),
+            "holes": self.holes,
+        }
+
+    @classmethod
+    def from_json(cls, found: dict[str, Any]) -> Summary:
+        """What stands in a file: see ``Results``."""
+        return cls(
+            source=found["source"],
+            clean={seed for first, last in found["clean_seeds"] for seed in range(first, last + 1)},
+            events=found["events"],
+            virtual_ms=round(found["virtual_seconds"] * 1000),
+            cpu_s=found["cpu_seconds"],
+            faults=Counter(found["faults"]),
+            states=Counter(found["states"]),
+            failures={failure["seed"]: failure["error"] for failure in found["failed"]},
+        )
+
+
+def run_batch(seeds: Sequence[int], jobs: int) -> Iterator[tuple[Result, float]]:
+    """Run `seeds` in `jobs` processes; yields what became of each, in no particular order, and its seconds of a core.
+
+    The processes end when the caller takes no more results.
+    """
+    if jobs == 1:
+        gc.freeze()
+        try:
+            yield from map(_timed, seeds)
+        finally:
+            gc.unfreeze()
+        return
+    context = multiprocessing.get_context("spawn")
+    with context.Pool(jobs, _be_worker, maxtasksperchild=SEEDS_A_PROCESS) as pool:
+        yield from pool.imap_unordered(_timed, seeds)
+
+
+def _be_worker() -> None:
+    """Ctrl-C reaches every process of a terminal; only the first one answers it.
+
+    What is there by now, with everything imported, stays: it must not be looked through again after each seed. (That
+    this function is in this module is what has the modules imported before it runs.)
+    """
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    gc.freeze()
+
+
+def _timed(seed: int) -> tuple[Result, float]:
+    """Garbage is collected between two seeds, not in the middle of one, where most of what is looked at still lives."""
+    began = time.process_time()
+    gc.disable()
+    try:
+        result = run_seed(seed)
+    finally:
+        gc.enable()
+        gc.collect()
+    return result, time.process_time() - began
+
+
+WRITE_EVERY_S = 5.0
+
+
+class Results:
+    """The file of a batch. ``source``: the hash of the code."""
+
+    def __init__(self, file: Path, source: str) -> None:
+        self._file = file
+        self._source = source
+        self._new: list[tuple[Result, float]] = []
+        self._written = time.monotonic()
+
+    def read(self) -> Summary:
+        """What is known of this very code; nothing, if the file is about another one."""
+        if self._file.exists():
+            found = json.loads(self._file.read_text(encoding="utf-8"))
+            if found.get("source") == self._source:
+                return Summary.from_json(found)
+        return Summary(self._source)
+
+    def add(self, result: Result, seconds: float) -> None:
+        """A seed is done. It is in the file some seconds later, or with the next ``write``."""
+        self._new.append((result, seconds))
+        if time.monotonic() - self._written >= WRITE_EVERY_S:
+            self.write()
+
+    def write(self) -> Summary:
+        """Add what is new to the file. An interruption leaves the file as it was."""
+        self._file.parent.mkdir(parents=True, exist_ok=True)
+        with self._file.with_name(f"{self._file.name}.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            recorded = self.read()
+            for result, seconds in self._new:
+                recorded.add(result, seconds)
+            clean = {"clean": len(recorded.clean), "clean_seeds": _spans(recorded.clean)}
+            written = self._file.with_name(f"{self._file.name}.{os.getpid()}")
+            with written.open("w", encoding="utf-8") as out:
+                out.write(json.dumps({**clean, **recorded.as_json()}, indent=2) + "\n")
+                out.flush()
+                os.fsync(out.fileno())
+            written.replace(self._file)
+        self._new.clear()
+        self._written = time.monotonic()
+        return recorded
+
+
+def _spans(seeds: Iterable[int]) -> list[list[int]]:
+    """First and last of every run of consecutive numbers."""
+    spans: list[list[int]] = []
+    for seed in sorted(seeds):
+        if spans and spans[-1][1] == seed - 1:
+            spans[-1][1] = seed
+        else:
+            spans.append([seed, seed])
+    return spans
+
+
+Fault = Step | WorkerFault | Life | NetworkConditions
+"""A member of a consumer group may come, go and oversleep; the network may lose, repeat and delay messages."""
+
+
+def faults_of(plan: Plan) -> list[Fault]:
+    """All that may go wrong in a run of `plan`."""
+    lives = () if plan.group is None else plan.group.lives
+    return [*plan.steps, *plan.worker_faults, *lives, *([plan.conditions] if plan.conditions.goes_wrong else [])]
+
+
+def shrink(
+    seed: int, progress: Callable[[int, int], None] = lambda faults, runs: None, limit: int = 200
+) -> tuple[Plan, Result]:
+    """The plan of `seed` with as few faults as still fail, and how it fails. At most `limit` runs.
+
+    ``progress``: how many faults are left after how many runs. Raises ValueError where the seed does not fail at all.
+    """
+    plan = draw(seed)
+    faults = faults_of(plan)
+    result = run_plan(plan)
+    if result.passed:
+        raise ValueError(f"seed {seed} does not fail")
+    runs = 1
+    pieces = 2
+    while faults and runs < limit:
+        size = max(1, len(faults) // pieces)
+        for start in range(0, len(faults), size):
+            fewer = faults[:start] + faults[start + size :]
+            candidate = _with(seed, fewer)
+            found = run_plan(candidate)
+            runs += 1
+            if not found.passed:
+                plan, faults, result = candidate, fewer, found
+                pieces = max(2, pieces - 1)
+                progress(len(faults), runs)
+                break
+            if runs >= limit:
+                break
+        else:
+            if size == 1:
+                break
+            pieces = min(len(faults), 2 * pieces)
+    return plan, result
+
+
+def _with(seed: int, faults: Sequence[Fault]) -> Plan:
+    """The plan of a seed with no other faults than these."""
+    plan = draw(seed)
+    plan.steps = [fault for fault in faults if isinstance(fault, Step)]
+    plan.worker_faults = [fault for fault in faults if isinstance(fault, WorkerFault)]
+    if plan.group is not None:
+        plan.group = replace(plan.group, lives=tuple(fault for fault in faults if isinstance(fault, Life)))
+    if not any(isinstance(fault, NetworkConditions) for fault in faults):
+        plan.conditions.calm()
+    return plan

@@ -1,0 +1,98 @@
+"""Users of transactional ids that bill orders: beside its records, each of their transactions acknowledges messages of
+a queue, and commits an offset of a consumer group. What became of these is judged by ``invariants.transactions``.
+
+Each writes a record first, by which the end of the run tells whether a transaction counted that nobody had an answer
+of. The queue is of the same topic: so its messages come of transactions, too."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any
+
+from raftmq.client.queue_admin import QueueSettings
+from raftmq.errors import RaftmqError
+from raftmq.testing.sim.oracle import Partition, Unit
+from raftmq.testing.sim.transaction_plan import BILLING, ORDERS
+from raftmq.testing.sim.transaction_users import User
+from raftmq.testing.sim.workload import until_done
+from raftmq.v1 import groups_pb2, queue_pb2, transactions_pb2, types_pb2
+
+if TYPE_CHECKING:
+    from raftmq.client.client import Client
+
+WORK_MS = 20
+"""How long all of it is open before its end, on average."""
+
+
+async def create_queue(client: Client, lease_ms: int) -> None:
+    """However long it takes. Its messages are tried for ever, and at once."""
+    settings = QueueSettings(lease_ms=lease_ms, attempts_max=1_000, backoff_first_ms=1)
+    await until_done(client.__aenter__)
+    await until_done(lambda: client.queues.set_group(ORDERS, BILLING, settings))
+    await client.close()
+
+
+class Biller(User):
+    """See the module docstring."""
+
+    async def _work_besides(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
+        if not any(receipt is not None for _, receipt in unit.sends):
+            return
+        if self._rng.random() < 0.7:
+            await self._commit(unit, transaction)
+        if self._rng.random() < 0.7:
+            await self._acknowledge(unit, transaction, self._rng.choice(within))
+        await asyncio.sleep(self._rng.expovariate(1.0) * WORK_MS / 1000)
+
+    async def _acknowledge(self, unit: Unit, transaction: types_pb2.Transaction, partition: int) -> None:
+        """Whatever the queue has at once. Some give the messages back afterwards, as a program does that is asked to
+        stop: too late, their fate is the transaction's."""
+        messages = await self._receive(partition)
+        if not messages:
+            return
+        if self.life.keeps_epoch and partition not in self._enlisted:
+            await self._enlist(transaction, partition)
+        places = [(Partition(ORDERS, partition), message.offset) for message in messages]
+        unit.acknowledged.update(dict.fromkeys(places, False))
+        tokens = [message.token for message in messages]
+        request = queue_pb2.AckRequest(topic=ORDERS, group=BILLING, tokens=tokens, transaction=transaction)
+        self._remember(lambda node: node.queue.Ack, request)
+        answer = await self._ask(lambda node: node.queue.Ack, request)
+        failed = {failure.position for failure in answer.failures}
+        unit.acknowledged.update((place, True) for position, place in enumerate(places) if position not in failed)
+        if self._rng.random() < self._plan.repeats:
+            release = queue_pb2.ReleaseRequest(topic=ORDERS, group=BILLING, tokens=tokens)
+            await self._try(lambda node: node.queue.Release, release)
+
+    async def _receive(self, partition: int) -> list[queue_pb2.QueueMessage]:
+        """Some take so long over them that another has them by then."""
+        request = queue_pb2.ReceiveRequest(topic=ORDERS, group=BILLING, partition=partition, max_messages=2)
+        answer = await self._try(lambda node: node.queue.Receive, request)
+        if answer is None:
+            return []
+        if answer.messages and self._rng.random() < 0.1:
+            await asyncio.sleep(self._plan.lease_ms * self._rng.uniform(0.5, 1.5) / 1000)
+        return list(answer.messages)
+
+    async def _try(self, select: Any, request: Any) -> Any:
+        """A call that is no part of the transaction, once. None: without success, whyever."""
+        node = self._rng.choice(self._channels)
+        try:
+            return await node.call(select(node), request, timeout_ms=self._plan.timeout_ms)
+        except RaftmqError:
+            return None
+
+    async def _commit(self, unit: Unit, transaction: types_pb2.Transaction) -> None:
+        """Each id has a group of its own, and no two transactions have the same offset."""
+        group = self.life.id
+        if self.life.keeps_epoch:
+            enlist = transactions_pb2.EnlistRequest(transaction=transaction, groups=[group])
+            enlist.transaction.enlisted = False
+            await self._ask(lambda node: node.transactions.Enlist, enlist)
+        offset = self._history.new_offset()
+        unit.offsets[offset] = False
+        request = groups_pb2.CommitOffsetsRequest(group=group, transaction=transaction)
+        request.offsets.add(topic=ORDERS, partition=0, offset=offset)
+        self._remember(lambda node: node.groups.CommitOffsets, request)
+        await self._ask(lambda node: node.groups.CommitOffsets, request)
+        unit.offsets[offset] = True

@@ -1,0 +1,235 @@
+"""Looks at what each step changed, and has the invariants judge it.
+
+A disk that was put back from an older copy shows a state of the past until the node has found that out: nothing is
+asked of it but that it says nothing which others would count."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+
+from raftmq.common.ids import GroupId, LogIndex
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.raft.messages import AppendReply, VoteReply
+from raftmq.core.raft.types import Role
+from raftmq.core.records.entry import LogEntry
+from raftmq.node.interfaces import Frame
+from raftmq.node.replica.replica import Replica
+from raftmq.testing.sim.invariants import Invariant, Sight, all_invariants
+from raftmq.testing.sim.oracle import Operation, Oracle
+from raftmq.testing.sim.retaining import Histories
+from raftmq.testing.sim.world.node import NodeProcess, SimNode
+
+FULL_EVERY = 256
+"""Turns between two looks at everything."""
+MOMENTS = ("saw", "committed", "surveyed", "booted", "sent", "ended")
+"""See ``Invariant``."""
+
+
+class Checker:
+    """Keeps the last sight of every replica. Reads only what lives: a dead process is not looked at."""
+
+    def __init__(self, nodes: dict[int, SimNode], clock: Callable[[], int]) -> None:
+        self.states: Counter[str] = Counter()
+        """How often the run came through states that are worth reaching."""
+        self.oracle = Oracle(self.ended, clock)
+        self._nodes = nodes
+        self.histories = Histories()
+        self._sights: dict[tuple[int, GroupId], Sight] = {}
+        self._halted: set[Replica] = set()
+        self._turns = 0
+        self.invariants = all_invariants(nodes, self.oracle, self.histories)
+        self._asked = {moment: self._interested(moment) for moment in MOMENTS}
+
+    def mute(self) -> None:
+        """The run is over: what happens while it is taken apart means nothing."""
+        self._asked = {moment: [] for moment in MOMENTS}
+
+    def _interested(self, moment: str) -> list[Invariant]:
+        """Those that have something to say then."""
+        inherited = getattr(Invariant, moment)
+        return [invariant for invariant in self.invariants if getattr(type(invariant), moment) is not inherited]
+
+    # -- moments -----------------------------------------------------------------------------------------------------
+
+    def booted(self, process: NodeProcess) -> None:
+        """A process has read its disk: from here on its replicas are those of this process."""
+        for key in [key for key in self._sights if key[0] == process.number]:
+            del self._sights[key]
+        if process.node.is_put_back:
+            return
+        for invariant in self._asked["booted"]:
+            invariant.booted(process)
+        store = process.node.store
+        self.states["suspect disks"] += store.identity.suspect
+        self.states["snapshots interrupted by a crash"] += sum(row.installing is not None for row in store.replicas())
+
+    def turned(self, process: NodeProcess, groups: set[GroupId]) -> None:
+        self._turns += 1
+        assembly = process.assembly
+        if groups and assembly is not None and not process.node.is_put_back:
+            for group_id in sorted(groups):
+                group = assembly.replicas.group(group_id)
+                if group is not None:
+                    self._look(process, group)
+        if self._turns % FULL_EVERY == 0:
+            self.full()
+
+    def sent(self, process: NodeProcess, frame: Frame) -> None:
+        if process.node.is_put_back:
+            self._says_nothing(process, frame)
+            return
+        for addressed in frame.messages:
+            for invariant in self._asked["sent"]:
+                invariant.sent(process, addressed.group, addressed.message)
+
+    def _says_nothing(self, process: NodeProcess, frame: Frame) -> None:
+        for addressed in frame.messages:
+            message = addressed.message
+            counts = isinstance(message, AppendReply) or (isinstance(message, VoteReply) and message.granted)
+            assert not counts, f"{process.name}, whose disk was put back from an older copy, says {message}"
+
+    def ended(self, operation: Operation) -> None:
+        for invariant in self._asked["ended"]:
+            invariant.ended(operation)
+
+    def full(self) -> None:
+        """Look at every replica of every process, touched or not."""
+        for node in self._nodes.values():
+            process = node.process
+            if process is None or process.assembly is None or node.is_put_back:
+                continue
+            for group in process.assembly.replicas.groups.values():
+                self._look(process, group)
+                self._survey(process, group)
+            for key in [key for key in self._sights if key[0] == node.number]:
+                if process.assembly.replicas.group(key[1]) is None:
+                    del self._sights[key]
+
+    # -- looking -----------------------------------------------------------------------------------------------------
+
+    def _look(self, process: NodeProcess, group: Replica) -> None:
+        if process.node.store.has_failed:
+            return  # the process ends, and what it had not written is lost with it
+        if group.halted is not None:
+            self.require_running(process, group)
+            return
+        if group.is_out_of_service:
+            return  # between two generations: neither is what it is
+        key = process.number, group.id
+        before = self._sights.get(key)
+        shown = _shown(process, group)
+        if before is not None and before.group is group and before.shown == shown:
+            return
+        if before is None or before.group is not group:
+            sight = self._first(process, group)
+        elif before.generation != group.generation:
+            sight = self._installed(process, group, before)
+        else:
+            sight = Sight(process, group, before, before.chains, before.terms)
+            self._compare(sight, before)
+        sight.shown = shown
+        history = self.histories.of(group.id)
+        known = len(history.chains)
+        history.note(sight.commit, lambda index: self._entry(sight, index))
+        self._sights[key] = sight
+        self._count(sight, before)
+        for invariant in self._asked["saw"]:
+            invariant.saw(sight)
+        sight.before = None  # one step back is enough
+        if known <= sight.commit and isinstance(group.machine, PartitionMachine):
+            for index in range(known, sight.commit + 1):
+                for invariant in self._asked["committed"]:
+                    invariant.committed(sight, history.entry(LogIndex(index)))
+
+    def _survey(self, process: NodeProcess, group: Replica) -> None:
+        sight = self._sights.get((process.number, group.id))
+        is_seen = sight is not None and sight.group is group and sight.generation == group.generation
+        if sight is None or not is_seen or process.node.store.has_failed or group.halted or group.is_out_of_service:
+            return
+        for invariant in self._asked["surveyed"]:
+            invariant.surveyed(sight)
+
+    def require_running(self, process: NodeProcess, group: Replica) -> None:
+        """A replica that halts does so for damage: there must have been some. Or its disk was given up."""
+        if process.core.recovery.trouble:
+            return
+        if process.node.store.corrupted:
+            self._halted.add(group)
+            self.states["replicas halted over damage"] = len(self._halted)
+            return
+        raise AssertionError(f"{process.name}: group {group.id} halted: {group.halted}")
+
+    def _first(self, process: NodeProcess, group: Replica) -> Sight:
+        """All of the log: what the disk had when the replica was opened, and what came since."""
+        stored = list(process.node.store.scan_headers(group.generation, group.row.raft_start))
+        start, last = group.row.raft_start, group.node.last_index
+        entries = [group.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
+        chains, terms = self.histories.of(group.id).before(group)
+        chains += [entry.chain for entry in entries]
+        terms += [entry.term for entry in entries]
+        return Sight(process, group, None, chains, terms, entries=tuple(entries))
+
+    def _installed(self, process: NodeProcess, group: Replica, before: Sight) -> Sight:
+        """A snapshot took the place of the log."""
+        sight = self._first(process, group)
+        kept = min(before.last, sight.last)
+        while sight.chains[kept] != before.chains[kept]:
+            kept = LogIndex(kept - 1)
+        sight.before, sight.kept = before, kept
+        sight.entries = tuple(entry for entry in sight.entries if entry.index > kept)
+        self.states["snapshots installed"] += 1
+        if process.core.orders[group.id] != group.node.term:
+            self.states["snapshots installed under a leader change"] += 1
+        return sight
+
+    def _entry(self, sight: Sight, index: LogIndex) -> LogEntry:
+        """Of the log that was seen, payload and all."""
+        group = sight.group
+        if index < group.row.raft_start:
+            return self.histories.of(group.id).entry(index)
+        try:
+            return group.entry(index) or sight.process.node.store.peek(group.generation, index)
+        except IndexError:
+            where = f"group {group.id} on {group.me}"
+            raise AssertionError(f"{where}: entry {index} was appended, and no round was made for it") from None
+
+    def _compare(self, sight: Sight, before: Sight) -> None:
+        """Find what is new in the log, by its chain."""
+        group, chains, terms = sight.group, sight.chains, sight.terms
+        kept = min(before.last, sight.last)
+        while kept > 0:
+            entry = group.entry(LogIndex(kept))
+            if entry is None or entry.chain == chains[kept]:
+                break
+            kept = LogIndex(kept - 1)
+        if kept < before.last:
+            self.states["truncations"] += 1
+        if kept == sight.last and kept == before.last:
+            sight.kept = LogIndex(kept)
+            return
+        del chains[kept + 1 :], terms[kept + 1 :]
+        sight.kept = LogIndex(kept)
+        sight.entries = tuple([self._entry(sight, LogIndex(index)) for index in range(kept + 1, sight.last + 1)])
+        chains += [entry.chain for entry in sight.entries]
+        terms += [entry.term for entry in sight.entries]
+
+    def _count(self, sight: Sight, before: Sight | None) -> None:
+        if sight.role is Role.LEADER and not sight.was_leader:
+            self.states["leaders elected"] += 1
+            if sight.last - 1 > sight.commit:
+                self.states["leader changes with uncommitted entries"] += 1
+        if before is not None and before.is_suspect and not sight.is_suspect:
+            self.states["suspect replicas cleared"] += 1
+        if before is not None and sight.generation == before.generation and sight.start > before.start:
+            self.states["trims applied"] += 1
+
+
+def _shown(process: NodeProcess, group: Replica) -> tuple[object, ...]:
+    """All that can be seen of a replica: what is equal here has not changed. The row is replaced when anything in it
+    changes, and the state machine's state goes by the index that it has applied."""
+    node, machine = group.node, group.machine
+    return (
+        node.role, node.term, node.last_index, node.commit_index, group.end_chain, group.generation, group.row, machine,
+        machine.applied_index, machine.log_start_offset, machine.next_offset, process.core.host.leader_of(group.id),
+    )  # fmt: skip

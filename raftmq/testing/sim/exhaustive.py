@@ -1,0 +1,192 @@
+"""Small scopes, wholly: every graph of broken links between three nodes; every point at which a node can crash, in a
+short workload and while a node that was away too long installs a snapshot; every turn of a replica's move at which a
+node can die or the move be cancelled."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from itertools import count, islice, product
+
+from raftmq.client.types import Acks
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId
+from raftmq.errors import RaftmqError
+from raftmq.node.controller.operation_driver import Operations
+from raftmq.testing.sim.plan import Plan, Step
+from raftmq.testing.sim.retaining import RetentionPlan
+from raftmq.testing.sim.simulation import Result, Simulation, finish
+from raftmq.testing.sim.workload import ProducerPlan
+from raftmq.testing.sim.world.network import Cut
+from raftmq.testing.sim.world.node import NodeProcess, SimNode
+
+PAIRS = tuple((a, b) for a in (1, 2, 3) for b in (1, 2, 3) if a != b)
+ELECTION_MS = 200
+TIMEOUT_MS = 5_000
+Happens = Callable[[Simulation, SimNode], None]
+
+
+def small_plan(seed: int) -> Plan:
+    """Three nodes, one partition, one producer, no faults but those of the scope."""
+    producer = ProducerPlan(
+        topic="t0", partitions=1, acks=Acks.ALL, idempotent=True, in_flight=3, pause_ms=20.0, burst=3,
+        delivery_ms=2_000, request_ms=400,
+    )  # fmt: skip
+    return Plan(
+        seed=seed, nodes=3, topics={"t0": 1}, replication_factor=3, heartbeat_ms=20, election_ms=ELECTION_MS,
+        safety=4 * ELECTION_MS * 1000, producers=[producer], consumers=1,
+    )  # fmt: skip
+
+
+def link_graphs(seed: int = 0, how: Cut = Cut.DROP, every: int = 1) -> Iterator[tuple[str, Result]]:
+    """All 64 sets of links cut (or each `every`-th), each for the whole safety phase."""
+    for cuts in islice(product((False, True), repeat=len(PAIRS)), 0, None, every):
+        pairs = [pair for pair, is_cut in zip(PAIRS, cuts, strict=True) if is_cut]
+        simulation = Simulation(small_plan(seed))
+        simulation.began = lambda pairs=pairs, simulation=simulation: [  # type: ignore[misc]
+            simulation.cluster.network.cut(a, b, how) for a, b in pairs
+        ]
+        yield " ".join(f"{a}>{b}" for a, b in pairs) or "none", finish(simulation)
+
+
+def crash_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
+    """Node `node` dies at each turn that it takes in a short workload (or each `every`-th), and comes back."""
+    plan = replace(small_plan(seed), safety=ELECTION_MS * 1000)
+    return _points(plan, node, die if power else kill, every)
+
+
+def install_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
+    """Node `node` dies at each turn (or each `every`-th) that it takes while node 3, which was away until the others
+    had trimmed what it lacks, is being brought back by a snapshot: from the end of its absence until its log begins
+    where theirs do. Node 3 is the one that installs; one of the others sends, both go on trimming."""
+    away = Step(50_000, "isolate", int(2.5 * ELECTION_MS * 1000), (2, 0, 0))
+    plan = replace(
+        small_plan(seed), safety=8 * ELECTION_MS * 1000, steps=[away],
+        retention=RetentionPlan(size_bytes=200, trim_ms=20, part_bytes=1, bytes_per_s=4_000),
+    )  # fmt: skip
+    return _points(plan, node, die if power else kill, every, _is_returning)
+
+
+def _is_returning(simulation: Simulation) -> bool:
+    """Node 3 is reached again, and lacks what the others no longer have."""
+    cluster = simulation.cluster
+    groups = [
+        group
+        for assembly in cluster.assemblies
+        for number, group in assembly.replicas.groups.items()
+        if number != CONTROLLER_GROUP
+    ]
+    if cluster.network.cuts or not len(cluster.assemblies) == len(groups) == len(cluster.nodes):
+        return False
+    return groups[-1].node.last_index + 1 < max(group.row.raft_start for group in groups[:-1])
+
+
+def moves(happens: Happens, node: int, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
+    """Partition 0 moves from its first replica to the node without one; `happens` at each (or each `every`-th) turn of
+    `node` from then on, for as long as the move takes."""
+    plan = replace(small_plan(seed), nodes=4, safety=10 * ELECTION_MS * 1000)
+
+    def is_moving(simulation: Simulation) -> bool:
+        assembly = simulation.cluster.nodes[node].assembly
+        return assembly is not None and bool(assembly.controller.image.running())
+
+    return _points(plan, node, happens, every, is_moving, _move)
+
+
+def _move(simulation: Simulation) -> None:
+    leading = simulation.cluster.serving(CONTROLLER_GROUP)[0]
+    image = leading.core.controller.image
+    held = [replica.node for replica in image.topics["t0"].partitions[0].replicas]
+    (free,) = set(image.nodes) - set(held)
+    _operate(simulation, lambda operations: operations.move_replica("t0", 0, held[0], free, TIMEOUT_MS))
+
+
+# -- what happens ------------------------------------------------------------------------------------------------------
+
+
+def die(simulation: Simulation, node: SimNode) -> None:
+    """Power is cut; it is back a moment later."""
+    if node.process is not None:
+        node.kill()
+        node.store.crash()
+        simulation.cluster.agenda.after(100_000, simulation.cluster.start_again, node)
+
+
+def kill(simulation: Simulation, node: SimNode) -> None:
+    """The process is killed; it is back a moment later."""
+    if node.process is not None:
+        node.kill()
+        node.store.kill()
+        simulation.cluster.agenda.after(100_000, simulation.cluster.start_again, node)
+
+
+def cancel(simulation: Simulation, _node: SimNode) -> None:
+    """An operator cancels the move, if it is not over."""
+    _operate(simulation, lambda operations: operations.cancel(1, TIMEOUT_MS))
+
+
+def _operate(simulation: Simulation, work: Callable[[Operations], Awaitable[object]]) -> None:
+    """Ask the controller's leader, if there is one. It may refuse, or be deposed meanwhile."""
+
+    async def quietly(operations: Operations) -> None:
+        with suppress(RaftmqError):
+            await work(operations)
+
+    for leading in simulation.cluster.serving(CONTROLLER_GROUP):
+        if leading.process is not None:
+            simulation.cluster.spawn(leading.process, quietly(leading.core.operations))
+
+
+# -- at every turn -----------------------------------------------------------------------------------------------------
+
+
+def _points(
+    plan: Plan,
+    node: int,
+    happens: Happens,
+    every: int,
+    counts: Callable[[Simulation], bool] = lambda simulation: True,
+    begin: Callable[[Simulation], None] = lambda simulation: None,
+) -> Iterator[tuple[str, Result]]:
+    """A run for each (or each `every`-th) turn that a node takes in the safety phase while `counts` holds: there it
+    happens. ``begin``: what that phase begins with."""
+    for at in count(0, every):
+        point = _Point(Simulation(plan), node, at, happens, counts)
+        point.simulation.began = partial(point.arm, begin)
+        result = finish(point.simulation)
+        if not point.has_happened:
+            return
+        yield f"{happens.__name__} at turn {at} of node {node}", result
+
+
+class _Point:
+    """Lets it happen after so many turns of a node, of those that count."""
+
+    def __init__(
+        self, simulation: Simulation, node: int, left: int, happens: Happens, counts: Callable[[Simulation], bool]
+    ) -> None:
+        self.has_happened = False
+        self.simulation = simulation
+        self._node = simulation.cluster.nodes[node]
+        self._left = left
+        self._happens = happens
+        self._counts = counts
+
+    def arm(self, begin: Callable[[Simulation], None]) -> None:
+        """From now on turns count, until the safety phase is over."""
+        simulation, checker = self.simulation, self.simulation.cluster.checker
+        turned = checker.turned
+        begin(simulation)
+
+        def counting(process: NodeProcess, groups: set[GroupId]) -> None:
+            turned(process, groups)
+            if process is not self._node.process or self.has_happened or simulation.phase != "safety":
+                return
+            self._left -= self._counts(simulation)
+            if self._left < 0:
+                self.has_happened = True
+                # Not in the middle of the turn that is being looked at: right after it.
+                simulation.cluster.agenda.after(0, self._happens, simulation, self._node)
+
+        checker.turned = counting  # type: ignore[method-assign]

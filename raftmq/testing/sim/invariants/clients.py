@@ -1,0 +1,98 @@
+"""What clients asked and were answered, and what nodes served of the cluster's metadata, held to the same properties as
+the history of an experiment: L1 to L14, C1 to C3, C6 and O1 to O5 of ``raftmq.testing.history.properties``."""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from raftmq.common.ids import CONTROLLER_GROUP, LogIndex
+from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.testing.history.history import History, Metadata, TopicLayout
+from raftmq.testing.history.properties import Check, all_checks
+from raftmq.testing.history.properties.bounds import Bounds
+from raftmq.testing.history.properties.records import delivered, read_whole
+from raftmq.testing.sim.invariants.base import Final, Invariant, Sight, Violated
+from raftmq.testing.sim.oracle import Oracle, named
+from raftmq.testing.sim.queueing import LETTERS
+from raftmq.testing.sim.world.node import NodeProcess
+
+NOT_HERE = {"delivered", "resources", "availability", "elections", "liveness"}
+"""Consumers of a seed end before they have read everything; service is for real time to judge."""
+BOUNDS = Bounds(retention_bytes=1)
+"""What may be removed is compared with the log itself, by L13 of this package."""
+
+
+class ClientHistory(Invariant):
+    name = "history"
+
+    def final(self, final: Final) -> None:
+        oracle = final.oracle
+        for partition, read in final.read.items():
+            oracle.read(partition, read)
+            if partition.topic == LETTERS:
+                oracle.record.copies.add(oracle.record.partitions.of(named(partition)))
+        for partition, logs in final.logs.items():
+            for node, entries in enumerate(logs, 1):
+                oracle.replica(node, partition, entries)
+        if violation := first_violation(oracle.history()):
+            self.violated(violation)
+
+    def violated(self, what: str) -> NoReturn:
+        raise Violated(what)
+
+
+def first_violation(history: History) -> str:
+    """Of the properties of clients; empty: they hold."""
+    checks = [check for check in all_checks(BOUNDS) if check.name not in NOT_HERE]
+    for check in (*checks, Check("delivered", read_whole, delivered.__doc__ or "")):
+        found = check.run(history)
+        if found.count:
+            return f"{check.statement.partition('. ')[0]} {check.name.replace('-', ' ')}: {found.violations[0]}"
+    return ""
+
+
+class ServedMetadata(Invariant):
+    """Writes down what each process knows of the cluster, whenever that is new."""
+
+    name = "C1 metadata"
+
+    def __init__(self, oracle: Oracle) -> None:
+        self._oracle = oracle
+        self._processes: list[NodeProcess] = []
+        self._seen: dict[int, LogIndex] = {}
+
+    def booted(self, process: NodeProcess) -> None:
+        self._write(process, 0, (), {}, "")
+
+    def saw(self, sight: Sight) -> None:
+        if sight.group_id != CONTROLLER_GROUP or not isinstance(sight.group.machine, MetadataMachine):
+            return
+        image = sight.group.machine.image
+        number = self._number(sight.process)
+        if image.version == self._seen.get(number):
+            return
+        self._seen[number] = image.version
+        topics = {
+            topic.name: TopicLayout(
+                topic.topic_id, topic.replication_factor,
+                tuple(tuple(replica.node for replica in partition.replicas) for partition in topic.partitions),
+            )
+            for topic in image.topics.values()
+        }  # fmt: skip
+        self._write(sight.process, image.version, tuple(sorted(image.nodes)), topics, image.digest())
+
+    def _number(self, process: NodeProcess) -> int:
+        for number, known in enumerate(self._processes):
+            if known is process:
+                return number
+        self._processes.append(process)
+        return len(self._processes) - 1
+
+    def _write(
+        self, process: NodeProcess, version: int, nodes: tuple[int, ...], topics: dict[str, TopicLayout], digest: str
+    ) -> None:
+        info, time = process.info, self._oracle.new_time()
+        known = time, info.node, self._number(process), info.boot, version, nodes, topics
+        self._oracle.record.metadata.append(
+            Metadata(*known, is_last=False, store=info.store, is_exact=True, digest=digest)
+        )

@@ -1,0 +1,56 @@
+"""What readers are given of a compacted topic, beside its whole log. (That all replicas give the same in the end: K2 of
+``compacting``.)"""
+
+from __future__ import annotations
+
+from raftmq.common.ids import LogIndex, Offset
+from raftmq.testing.sim.compacting import PRICES
+from raftmq.testing.sim.invariants.base import Final, Invariant
+from raftmq.testing.sim.oracle import Keyed, KeyedRead
+from raftmq.testing.sim.retaining import Histories, History, stored
+
+
+class NewestOfEachKey(Invariant):
+    """K1: the newest record of each key is always there. A reader is given records that were committed, in their order
+    and at their offsets, and misses only those that a later record of their key had replaced by then; what was aborted
+    replaces nothing. What was acknowledged is in the log, and a table has the newest of each key. Exception: a deletion
+    goes once it is older than the topic keeps them."""
+
+    name = "K1 newest of each key"
+
+    def __init__(self, histories: Histories) -> None:
+        self._histories = histories
+
+    def final(self, final: Final) -> None:
+        oracle = final.oracle
+        history = self._histories.of_partition(PRICES, 0)
+        if oracle.table is None or history is None:
+            return
+        entries = [history.entry(LogIndex(index)) for index in range(1, len(history.chains))]
+        log = [Keyed.of(offset, record) for offset, record, _ in stored(entries)]
+        lost = set(oracle.keyed).difference(log)
+        self.require(not lost, f"{sorted(lost)[:1]} was acknowledged, and is not in the log")
+        for read in oracle.keyed_reads:
+            oracle.counts["records that compaction had removed before a read"] += self._check(read, log, history)
+        newest = {record.key: record.value for record in log}
+        wanted = {key: value for key, value in newest.items() if value is not None}
+        self.require(oracle.table == wanted, f"a table has {oracle.table}, the log {wanted}")
+
+    def _check(self, read: KeyedRead, log: list[Keyed], history: History) -> int:
+        """Returns how many records it has missed."""
+        within = [record for record in log if read.first <= record.offset < read.end]
+        given = set(read.records)
+        self.require(list(read.records) == [record for record in within if record in given], f"{read}, of {within}")
+        missed = [record for record in within if record not in given]
+        if not missed:
+            return 0
+        last = history.entry(LogIndex(read.committed))
+        newest = {record.key: record for record in log if record.offset < last.next_offset}
+        kept_ms = self._histories.metadata().topics[PRICES].settings.delete_retention_ms
+        for record in missed:
+            age_ms = last.wall_ms - history.holding(Offset(record.offset)).wall_ms
+            self.require(
+                newest.get(record.key, record) != record or (record.value is None and age_ms >= kept_ms),
+                f"{read} lacks {record}, which is the newest of its key, and {age_ms} ms old",
+            )
+        return len(missed)

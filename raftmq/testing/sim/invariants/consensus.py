@@ -1,0 +1,369 @@
+"""R1 to R11: what consensus promises of every replica."""
+
+from __future__ import annotations
+
+from itertools import combinations, pairwise
+
+from raftmq.common.ids import Generation, GroupId, LogIndex, ReplicaId, Term
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.raft.forcing import era
+from raftmq.core.raft.membership import halves
+from raftmq.core.raft.messages import AppendReply, Message, RequestVote, VoteReply
+from raftmq.core.raft.types import Membership, Role
+from raftmq.core.records.state import StateKind
+from raftmq.testing.sim.invariants.base import Invariant, Sight, Violated
+from raftmq.testing.sim.world.node import NodeProcess, SimNode
+
+
+class ElectionSafety(Invariant):
+    """R1: at most one replica leads a group in a term (Raft, section 5.2: Election Safety). No exception."""
+
+    name = "R1 election safety"
+
+    def __init__(self) -> None:
+        self._leaders: dict[tuple[GroupId, Term], ReplicaId] = {}
+
+    def saw(self, sight: Sight) -> None:
+        if sight.role is Role.LEADER:
+            first = self._leaders.setdefault((sight.group_id, sight.term), sight.group.me)
+            if first != sight.group.me:
+                self.violated(f"group {sight.group_id}, term {sight.term} is led by {first} and by {sight.group.me}")
+
+
+class LeaderAppendOnly(Invariant):
+    """R2: a leader never removes or rewrites an entry of its own log; it only appends (Raft, section 5.3: Leader
+    Append-Only). No exception."""
+
+    name = "R2 leader append-only"
+
+    def saw(self, sight: Sight) -> None:
+        if sight.role is Role.LEADER and sight.was_leader:
+            assert sight.before is not None
+            if sight.kept < sight.before.last:
+                self.violated(
+                    f"{sight.group.me} leads group {sight.group_id} in term {sight.term}, and its log, which ended at "
+                    f"{sight.before.last}, is the same only up to {sight.kept}"
+                )
+
+
+class LogMatching(Invariant):
+    """R3: two logs that have an entry with the same index and term are equal up to it (Raft, section 5.3: Log
+    Matching).
+
+    Entries carry a chain hash over everything before them, so it is enough that (index, term) determines the hash. No
+    exception."""
+
+    name = "R3 log matching"
+
+    def __init__(self) -> None:
+        self._chains: dict[tuple[GroupId, LogIndex, Term], bytes] = {}
+
+    def saw(self, sight: Sight) -> None:
+        for entry in sight.entries:
+            chain = self._chains.setdefault((sight.group_id, entry.index, entry.term), entry.chain)
+            if chain != entry.chain:
+                self.violated(
+                    f"group {sight.group_id}: entry {entry.index} of term {entry.term} differs on {sight.group.me}"
+                )
+
+    def surveyed(self, sight: Sight) -> None:
+        """What was in memory of the log when it was looked at is the same still."""
+        for index in range(sight.group.row.raft_start, sight.last + 1):
+            entry = sight.group.entry(LogIndex(index))
+            if entry is not None and entry.chain != sight.chains[index]:
+                self.violated(f"group {sight.group_id}: entry {index} has become another on {sight.group.me}")
+
+
+class LeaderCompleteness(Invariant):
+    """R4: an entry that is committed in a term is in the log of every leader of a later term (Raft, section 5.4: Leader
+    Completeness). No exception: a replica whose disk may have lost something never leads."""
+
+    name = "R4 leader completeness"
+
+    def __init__(self) -> None:
+        self._newest: dict[GroupId, dict[Term, tuple[LogIndex, bytes]]] = {}
+        """By term: the highest commit that was seen by then, and the chain up to there."""
+
+    def saw(self, sight: Sight) -> None:
+        commits = self._newest.setdefault(sight.group_id, {})
+        known = commits.get(sight.term)
+        if sight.commit and (known is None or known[0] < sight.commit) and sight.commit < len(sight.chains):
+            commits[sight.term] = (sight.commit, sight.chains[sight.commit])
+        if sight.role is Role.LEADER and not sight.was_leader:
+            for term, (index, chain) in commits.items():
+                if term < sight.term:
+                    self.require(
+                        index <= sight.last and sight.chains[index] == chain,
+                        f"{sight.group.me} leads group {sight.group_id} in term {sight.term} without entry {index}, "
+                        f"which was committed by term {term}",
+                    )
+
+
+class StateMachineSafety(Invariant):
+    """R5: no two replicas commit different entries at one index (Raft, section 5.4.3: State Machine Safety), and
+    replicas that have applied the same entries have the same state: a few numbers of it are compared all the time;
+    producers, message ids and queues now and then, and in the end. (Metadata: C1; consumer groups: O6.) No exception.
+    """
+
+    name = "R5 state machine safety"
+
+    def __init__(self) -> None:
+        self._committed: dict[GroupId, list[bytes]] = {}
+        self._states: dict[tuple[GroupId, LogIndex], tuple[int, int, int]] = {}
+        self._rows: dict[tuple[GroupId, LogIndex], list[tuple[StateKind, bytes, bytes]]] = {}
+
+    def saw(self, sight: Sight) -> None:
+        committed = self._committed.setdefault(sight.group_id, [sight.chains[0]])
+        begin = sight.before.commit if sight.before is not None else 0
+        for index in range(begin + 1, sight.commit + 1):
+            if index < len(committed):
+                if committed[index] != sight.chains[index]:
+                    self.violated(
+                        f"group {sight.group_id}: {sight.group.me} commits another entry {index} than was before"
+                    )
+            else:
+                committed.append(sight.chains[index])
+        machine = sight.group.machine
+        state = (machine.next_offset, machine.log_start_offset, getattr(machine, "log_tick", 0))
+        first = self._states.setdefault((sight.group_id, machine.applied_index), state)
+        if first != state:
+            self.violated(
+                f"group {sight.group_id} at applied index {machine.applied_index}: {sight.group.me} has {state}, "
+                f"not {first}"
+            )
+
+    def surveyed(self, sight: Sight) -> None:
+        machine = sight.group.machine
+        if not isinstance(machine, PartitionMachine) or machine.applied_index == 0:
+            return
+        rows = [row for row in machine.all_rows() if not _is_own(machine, row)]
+        first = self._rows.setdefault((sight.group_id, machine.applied_index), rows)
+        if first != rows:
+            others = {(kind.name, key) for kind, key, _ in set(rows) ^ set(first)}
+            self.violated(
+                f"group {sight.group_id} at applied index {machine.applied_index}: {sight.group.me} has other rows "
+                f"than were seen before: {sorted(others)}"
+            )
+
+
+def _is_own(machine: PartitionMachine, row: tuple[StateKind, bytes, bytes]) -> bool:
+    """Whether it is of an aborted transaction that only this replica may still have in its log: others may have
+    compacted it (``PartitionMachine.log_begins``)."""
+    kind, key, _ = row
+    return kind is StateKind.ABORTED and int.from_bytes(key, "big") < machine.whole_from
+
+
+class Commit(Invariant):
+    """R6: commit and applied indexes never fall while a process lives; applied <= commit <= last; and what a leader
+    commits is durable on a majority of the voters at that moment (Raft, figure 2; section 5.3), of both halves where
+    their configuration is joint. A leader counts by the newest configuration in its log, committed or not (section 6):
+    by the one in force at the index that is committed, then, or by one that it has appended since.
+
+    Exception: a disk that loses what it synced may take an entry away again, also one that it has acknowledged and that
+    is not committed yet. It counts until then: the suspect does not vote before it has everything again."""
+
+    name = "R6 commit"
+
+    def __init__(self, nodes: dict[int, SimNode]) -> None:
+        self._nodes = nodes
+
+    def saw(self, sight: Sight) -> None:
+        applied = sight.group.machine.applied_index
+        if not applied <= sight.commit <= sight.last:
+            self.violated(f"{sight}: {applied} <= {sight.commit} <= {sight.last}")
+        before = sight.before
+        if before is not None and before.process is sight.process and sight.commit < before.commit:
+            self.violated(f"{sight}: commit fell from {before.commit} to {sight.commit}")
+        if sight.role is Role.LEADER and before is not None and sight.was_leader and sight.commit > before.commit:
+            self._durable_on_majority(sight)
+
+    def _durable_on_majority(self, sight: Sight) -> None:
+        known = sight.group.row.memberships
+        in_force = sum(index <= sight.commit for index, _ in known) - 1
+        lacking = [self._lacking(sight, membership) for _, membership in known[max(in_force, 0) :]]
+        if all(lacking):
+            raise Violated(
+                f"{self.name}: group {sight.group_id}: {sight.group.me} commits {sight.commit}, {lacking[0]}"
+            )
+
+    def _lacking(self, sight: Sight, membership: Membership) -> str:
+        """Which majority does not have what is committed; empty where all that are asked for do."""
+        for voters in halves(membership):
+            holders = [voter for voter in sorted(voters) if _holds(self._nodes.get(voter.node), sight, sight.commit)]
+            if 2 * len(holders) <= len(voters):
+                return (
+                    f"which only {[str(holder) for holder in holders]} of {[str(voter) for voter in sorted(voters)]} "
+                    "hold durably"
+                )
+        return ""
+
+
+def _holds(node: SimNode | None, sight: Sight, index: LogIndex) -> bool:
+    if node is None:
+        return False  # its machine has left the cluster
+    row = node.durable.rows.get(sight.group_id)
+    if node.is_put_back or (node.has_ever_lost and (row is None or row.suspect)):
+        return True
+    return row is not None and node.durable.last.get(row.generation, 0) >= index
+
+
+class OneVote(Invariant):
+    """R7: a replica gives at most one vote a term, over all its processes (Raft, section 5.2). A pre-vote is no vote.
+
+    A candidate's vote for itself counts: it asked for the others'. No exception: a disk that lost its vote is suspect,
+    and comes back in a term above every one in which it can have voted."""
+
+    name = "R7 one vote a term"
+
+    def __init__(self) -> None:
+        self._votes: dict[tuple[GroupId, ReplicaId, Term], ReplicaId] = {}
+
+    def sent(self, process: NodeProcess, group: GroupId, message: Message) -> None:
+        if isinstance(message, VoteReply) and message.granted and not message.pre_vote:
+            candidate = message.target
+        elif isinstance(message, RequestVote) and not message.pre_vote:
+            candidate = message.source
+        else:
+            return
+        first = self._votes.setdefault((group, message.source, message.term), candidate)
+        if first != candidate:
+            self.violated(
+                f"group {group}: {message.source} votes in term {message.term} for {candidate}, after {first}"
+            )
+
+
+class TermsNeverFall(Invariant):
+    """R8: a replica's term never falls: not in a process, and not over a restart below what other replicas have heard
+    of it (Raft, figure 2). No exception: a disk that lost it is suspect, and comes back above it."""
+
+    name = "R8 terms never fall"
+
+    def __init__(self) -> None:
+        self._reported: dict[tuple[GroupId, ReplicaId], Term] = {}
+
+    def saw(self, sight: Sight) -> None:
+        before = sight.before
+        if before is not None and before.process is sight.process and sight.term < before.term:
+            self.violated(f"group {sight.group_id}: {before.term} -> {sight.term}")
+
+    def booted(self, process: NodeProcess) -> None:
+        assert process.assembly is not None
+        for group_id, group in process.assembly.replicas.groups.items():
+            spoken = self._reported.get((group_id, group.me), 0)
+            self.require(
+                group.node.term >= spoken,
+                f"group {group_id}: {group.me} starts in term {group.node.term}, it has spoken in term {spoken}",
+            )
+
+    def sent(self, process: NodeProcess, group: GroupId, message: Message) -> None:
+        if isinstance(message, AppendReply) or (isinstance(message, (RequestVote, VoteReply)) and not message.pre_vote):
+            key = group, message.source
+            self._reported[key] = max(self._reported.get(key, Term(0)), message.term)
+
+
+class DurableFirst(Invariant):
+    """R9: nothing is answered before the sync that covers it: a vote is on disk before it is sent, and so is every
+    entry that an append reply claims (Raft, figure 2: "persistent state, updated before responding").
+
+    No exception. A snapshot makes a new generation of the log, and a replica that comes back to a disk is one, too:
+    what is durable is kept by generation, and the row says which one counts, so that what one of them held never
+    answers for another."""
+
+    name = "R9 durable before answered"
+
+    def sent(self, process: NodeProcess, group: GroupId, message: Message) -> None:
+        if isinstance(message, AppendReply):
+            if not message.rejected:
+                self._entries(process, group, message)
+        elif isinstance(message, RequestVote):
+            if not message.pre_vote:
+                self._term(process, group, message)
+        elif isinstance(message, VoteReply) and not message.pre_vote:
+            row = self._term(process, group, message)
+            if message.granted and row is not None and row.hard_state.term == message.term:
+                self.require(
+                    row.hard_state.vote == message.target,
+                    f"group {group}: {message.source} sends a vote for {message.target}, its disk says "
+                    f"{row.hard_state.vote}",
+                )
+
+    def _term(self, process: NodeProcess, group: GroupId, message: Message):  # type: ignore[no-untyped-def]
+        row = process.node.durable.rows.get(group)
+        if row is None or row.hard_state.term < message.term:
+            self.violated(
+                f"group {group}: {message.source} speaks in term {message.term}, its disk says "
+                f"{None if row is None else row.hard_state.term}"
+            )
+        return row
+
+    def _entries(self, process: NodeProcess, group: GroupId, message: AppendReply) -> None:
+        durable = process.node.durable
+        row = durable.rows.get(group)
+        held = 0 if row is None else durable.last.get(row.generation, 0)
+        if message.match_index > held:
+            self.violated(
+                f"group {group}: {message.source} claims to hold entry {message.match_index}, its disk ends at {held}"
+            )
+
+
+class OwnTerm(Invariant):
+    """R10: a leader commits by counting only when the entry counted is of its own term (Raft, section 5.4.2, figure 8).
+    Entries of earlier terms are committed along with it. No exception."""
+
+    name = "R10 commit by counting"
+
+    def saw(self, sight: Sight) -> None:
+        before = sight.before
+        if sight.role is Role.LEADER and sight.was_leader and before is not None and sight.commit > before.commit:
+            term = sight.terms[sight.commit]
+            self.require(
+                term == sight.term,
+                f"group {sight.group_id}: {sight.group.me}, leader of term {sight.term}, commits up to "
+                f"{sight.commit}, an entry of term {term}",
+            )
+
+
+class Configurations(Invariant):
+    """R11: any majority of a configuration and any majority of the next one have a member in common, so that two
+    leaders cannot be elected past each other (dissertation, sections 4.1 and 4.3). A joint configuration needs both
+    majorities.
+
+    Exceptions: the configuration in which a replica goes on alone, where the majority was lost for good
+    (``raft.forcing``); and a replica that was damaged and starts over knows a configuration from before, and then reads
+    the log from its beginning. The first one that it finds there is older, and no successor of the one that it knew.
+    """
+
+    name = "R11 configurations overlap"
+
+    def __init__(self) -> None:
+        self._seen: dict[GroupId, list[Membership]] = {}
+        self._started_over: set[tuple[ReplicaId, Generation]] = set()
+
+    def saw(self, sight: Sight) -> None:
+        row, replica = sight.group.row, (sight.group.me, sight.generation)
+        if row.damaged is not None:
+            self._started_over.add(replica)
+        known = row.memberships[row.memberships[0][0] == 0 and replica in self._started_over :]
+        memberships = [membership for _, membership in known]
+        if memberships == self._seen.get(sight.group_id):
+            return
+        self._seen[sight.group_id] = memberships
+        terms = [sight.group.node.term_at(index) or Term(0) for index, _ in known]
+        for (one, before), (other, after) in pairwise(zip(memberships, terms, strict=True)):
+            for quorum in _quorums(one) if era(before) == era(after) else ():
+                self.require(
+                    all(quorum & rival for rival in _quorums(other)),
+                    f"group {sight.group_id}: {one} and {other} have majorities without a common member",
+                )
+
+
+def _quorums(membership: Membership) -> list[frozenset[ReplicaId]]:
+    """The smallest sets that can decide."""
+    incoming = _majorities(membership.voters)
+    if not membership.outgoing:
+        return incoming
+    return [stream | other for stream in incoming for other in _majorities(membership.outgoing)]
+
+
+def _majorities(voters: frozenset[ReplicaId]) -> list[frozenset[ReplicaId]]:
+    return [frozenset(chosen) for chosen in combinations(sorted(voters), len(voters) // 2 + 1)]

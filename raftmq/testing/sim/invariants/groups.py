@@ -1,0 +1,101 @@
+"""What coordinators hold of consumer groups."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import GroupId, LogIndex
+from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.testing.sim.invariants.base import Invariant, Sight
+
+Offsets = dict[tuple[str, TopicPartition], int]
+
+
+class OnlyGrowing(Invariant):
+    """O2: the committed offsets that a coordinator has applied only grow. Exceptions: what goes with its group or
+    topic, which no seed deletes, and a reset, which no seed asks for."""
+
+    name = "O2 committed offsets only grow"
+
+    def __init__(self) -> None:
+        self._applied: dict[GroupId, tuple[LogIndex, Offsets]] = {}
+
+    def saw(self, sight: Sight) -> None:
+        machine = sight.group.machine
+        if not isinstance(machine, GroupsMachine):
+            return
+        index, before = self._applied.get(sight.group_id, (LogIndex(0), {}))
+        if machine.applied_index <= index:
+            return
+        now: Offsets = {
+            (name, key): committed.position.offset
+            for name, group in machine.groups.items()
+            for key, committed in group.offsets.items()
+        }
+        for (name, key), offset in before.items():
+            self.require(
+                now.get((name, key), offset) >= offset,
+                f"{name}, {key}: {offset} at entry {index}, {now.get((name, key))} at {machine.applied_index}",
+            )
+        self._applied[sight.group_id] = machine.applied_index, now
+
+
+class OneOwner(Invariant):
+    """O4: a coordinator has every partition owned, and assigned, by members of the group only. No exception."""
+
+    name = "O4 one owner"
+
+    def saw(self, sight: Sight) -> None:
+        machine = sight.group.machine
+        if not isinstance(machine, GroupsMachine):
+            return
+        for name, group in machine.groups.items():
+            for key, owner in group.owners.items():
+                self.require(
+                    owner.member_id in group.members and owner.since <= group.epoch,
+                    f"{name}: {key} is owned by {owner}, of members {sorted(group.members)} in epoch {group.epoch}",
+                )
+            strangers = sorted({member for member in group.target.values() if member not in group.members})
+            self.require(not strangers, f"{name}: {strangers} are to read, and are no members")
+
+
+State = list[tuple[object, ...]]
+
+
+class EqualGroups(Invariant):
+    """O6: replicas of a coordinator that have applied the same entries hold the same groups; a replica that reads the
+    rows that another would write comes to that very state, and would write the same. No exception."""
+
+    name = "O6 equal groups"
+
+    def __init__(self) -> None:
+        self._states: dict[GroupId, dict[LogIndex, State]] = {}
+
+    def saw(self, sight: Sight) -> None:
+        machine = sight.group.machine
+        if not isinstance(machine, GroupsMachine) or machine.applied_index == 0 or not sight.has_applied:
+            return
+        states, state = self._states.setdefault(sight.group_id, {}), _state(machine)
+        where = f"group {sight.group_id} at applied index {machine.applied_index}: {sight.group.me}"
+        first = states.get(machine.applied_index)
+        if first is None:
+            states[machine.applied_index] = state
+            rows, again = machine.all_rows(), GroupsMachine()
+            again.restore(rows)
+            self.require(_state(again) == state and again.all_rows() == rows, f"{where} would be restored to another")
+        else:
+            self.require(first == state, f"{where} has {state}, not {first}")
+
+
+def _state(machine: GroupsMachine) -> State:
+    """All that decides what becomes of the next entry."""
+    producers = [
+        (known, producer, dict(machine.groups[known[0]].pending.of(known[1])) if known[0] in machine.groups else {})
+        for known, producer in sorted(machine.producers.items(), key=lambda item: item[0])
+    ]
+    return producers + [
+        (
+            name, group.epoch, group.assignor, dict(group.facts), dict(group.members), dict(group.owners),
+            dict(group.target), dict(group.offsets),
+        )
+        for name, group in sorted(machine.groups.items())
+    ]  # fmt: skip

@@ -1,0 +1,294 @@
+"""What partitions' logs hold, beside what clients see of them (``clients``)."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import GroupId, LogIndex, Offset, Term
+from raftmq.core.metadata.image import MetadataImage, TopicRecord
+from raftmq.core.partition import commands
+from raftmq.core.partition.queues.group import QueueCounter
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.batch import FLAG_CONTROL, FLAG_UNNUMBERED, decode_records
+from raftmq.core.records.entry import LogEntry
+from raftmq.errors import OverflowDropped
+from raftmq.testing.sim.invariants.base import Final, Invariant, Sight
+from raftmq.testing.sim.oracle import Operation, OutOfRange, Partition, Send
+from raftmq.testing.sim.retaining import DepthPlan, Histories, History, too_deep
+from raftmq.testing.sim.world.node import SimNode
+from raftmq.v1 import types_pb2
+
+
+class ReceiptedEntry(Invariant):
+    """L3: the entry that a receipt names is committed, and holds the offset. (That the record is there in the end is
+    judged by the history of the clients.)"""
+
+    name = "L3 receipted entry"
+
+    def __init__(self, histories: Histories) -> None:
+        self._histories = histories
+
+    def ended(self, operation: Operation) -> None:
+        if not isinstance(operation, Send) or not operation.is_promised or operation.offset is None:
+            return
+        history = self._histories.of_partition(operation.partition.topic, operation.partition.number)
+        # What a process commits just before its disk fails is not seen here yet: other replicas will show it.
+        if history is not None and 0 < operation.log_index < len(history.chains):
+            entry = history.entry(LogIndex(operation.log_index))
+            if not entry.base_offset <= operation.offset < entry.next_offset:
+                self.violated(
+                    f"{operation.partition}: {operation.value!r} was acknowledged at offset {operation.offset}, and "
+                    f"entry {entry.index} ends at {entry.next_offset}"
+                )
+
+
+class ProducerSequences(Invariant):
+    """L7: of each producer a partition holds its epochs in order, and within an epoch its sequence numbers from 0 on
+    without a gap. Exceptions: producers without an id have no order to keep, and ends of transactions, and batches that
+    the broker has made for them, count nothing."""
+
+    name = "L7 producer sequences"
+
+    def __init__(self) -> None:
+        self._last: dict[tuple[GroupId, int], tuple[int, int]] = {}
+        """Epoch and next sequence number, by group and producer."""
+
+    def committed(self, sight: Sight, entry: LogEntry) -> None:
+        if entry.kind is not EntryKind.DATA:
+            return
+        header = types_pb2.BatchHeader.FromString(entry.inline)
+        if not header.producer_id:
+            return
+        epoch, following = self._last.get((sight.group_id, header.producer_id), (-1, 0))
+        wanted = following if header.producer_epoch == epoch else 0
+        is_numbered = not header.flags & (FLAG_CONTROL | FLAG_UNNUMBERED)
+        if header.producer_epoch < epoch or (is_numbered and header.first_sequence != wanted):
+            self.violated(
+                f"group {sight.group_id}: entry {entry.index} of producer {header.producer_id} is epoch "
+                f"{header.producer_epoch}, sequence {header.first_sequence}, after epoch {epoch} up to {following}"
+            )
+        self._last[sight.group_id, header.producer_id] = header.producer_epoch, wanted + header.count * is_numbered
+
+
+class CommittedEpochs(Invariant):
+    """L11: along the committed entries of a group the term never falls. No exception."""
+
+    name = "L11 committed epochs"
+
+    def __init__(self) -> None:
+        self._newest: dict[GroupId, Term] = {}
+
+    def committed(self, sight: Sight, entry: LogEntry) -> None:
+        newest = self._newest.get(sight.group_id, Term(0))
+        if entry.term != newest:
+            self.require(
+                entry.term > newest, f"group {sight.group_id}: entry {entry.index} is of {entry.term}, after {newest}"
+            )
+            self._newest[sight.group_id] = entry.term
+
+
+class BatchesWhole(Invariant):
+    """L12: a batch is stored whole: as many records as its header says, at consecutive offsets, behind the batch
+    before. No exception while nothing is compacted."""
+
+    name = "L12 batches whole"
+
+    def __init__(self) -> None:
+        self._following: dict[GroupId, int] = {}
+
+    def committed(self, sight: Sight, entry: LogEntry) -> None:
+        following = self._following.get(sight.group_id, 0)
+        if entry.base_offset != following:
+            self.violated(
+                f"group {sight.group_id}: entry {entry.index} begins at offset {entry.base_offset}, not {following}"
+            )
+        self._following[sight.group_id] = entry.next_offset
+        if entry.kind is EntryKind.DATA:
+            header = types_pb2.BatchHeader.FromString(entry.inline)
+            records = decode_records(header, entry.payload)
+            if not len(records) == header.count == entry.count:
+                self.violated(
+                    f"group {sight.group_id}: entry {entry.index} has {len(records)} records, its header says "
+                    f"{header.count}"
+                )
+
+
+class LogStart(Invariant):
+    """L13: what is removed is the beginning of a log, and no more than was allowed. The first offset that can be read,
+    and the first entry on a disk, only grow; no entry is removed whose records can be read, or that is not committed.
+    Records go by an entry of the log that says so, and each of those is judged by what stands before it: a topic
+    without limits keeps everything, one with a limit of age all that is younger, one with a limit of size so many
+    bytes. Otherwise an operator has asked for it. A read below the start is answered with both bounds, and never with
+    other records (L8).
+
+    Exceptions: a snapshot may bring entries back that were removed from a disk, for replicas only. Where the oldest
+    make room in a partition that is full, or queue groups remove what is acknowledged, it is for L16 and Q3 what may
+    go."""
+
+    name = "L13 log start"
+
+    def __init__(self, histories: Histories) -> None:
+        self._histories = histories
+        self._newest: dict[GroupId, Offset] = {}
+        self._trimmed: dict[GroupId, tuple[LogIndex, Offset]] = {}
+        """Up to which entry trims were judged, and the highest start that they ask for."""
+
+    def saw(self, sight: Sight) -> None:
+        group, machine = sight.group, sight.group.machine
+        before, log_start = sight.before, sight.log_start
+        if before is not None and before.process is sight.process:
+            if log_start < before.log_start:
+                self.violated(f"{sight}: the log start fell to {log_start}")
+            if before.generation == sight.generation and sight.start < before.start:
+                self.violated(f"{sight}: the first entry fell to {sight.start}")
+        if log_start > self._newest.get(sight.group_id, 0):
+            self._newest[sight.group_id] = log_start
+            self._judge(sight, log_start)
+        if not (group.row.anchor.offset <= machine.whole_from and log_start <= machine.next_offset):
+            self.violated(
+                f"{sight}: entries from offset {group.row.anchor.offset} on, compacted before {machine.whole_from}, "
+                f"reads from {log_start} on, "
+                f"the end at {machine.next_offset}"
+            )
+        if sight.start > machine.applied_index + 1:
+            self.violated(f"{sight}: begins at {sight.start}, applied {machine.applied_index}")
+
+    def ended(self, operation: Operation) -> None:
+        if isinstance(operation, OutOfRange):
+            group = self._group(operation.partition)
+            self.require(
+                operation.offset < operation.start <= operation.end
+                and (group is None or operation.start <= self._newest.get(group, 0)),
+                f"{operation.partition}: a read at {operation.offset} is answered that the log is "
+                f"[{operation.start}, {operation.end}], it starts at {self._newest.get(group or GroupId(0))}",
+            )
+
+    def _judge(self, sight: Sight, log_start: Offset) -> None:
+        """Look at the trims that have brought this start. Few steps come here."""
+        history = self._histories.of(sight.group_id)
+        judged, asked = self._trimmed.get(sight.group_id, (LogIndex(0), Offset(0)))
+        applied = sight.group.machine.applied_index
+        for index in range(judged + 1, applied + 1):
+            entry = history.entry(LogIndex(index))
+            if entry.kind is not EntryKind.COMMAND or entry.version != commands.VERSION:
+                continue
+            command = commands.decode(entry.inline, entry.version)
+            if isinstance(command, commands.TrimCommand) and command.log_start_offset > asked:
+                asked = min(command.log_start_offset, entry.base_offset)
+                self._expect_allowed(sight, history, entry, asked)
+        self._trimmed[sight.group_id] = max(applied, judged), asked
+        self.require(log_start <= asked, f"{sight}: begins at {log_start}, and the log says {asked}")
+
+    def _expect_allowed(self, sight: Sight, history: History, trim: LogEntry, start: Offset) -> None:
+        """Extents go one after the other, the oldest first: it is enough to look at the last record that goes."""
+        image = self._histories.metadata()
+        found = image.partition(sight.group_id)
+        if start <= self._histories.deleted_below.get(sight.group_id, 0) or found is None:
+            return
+        if not _is_bound(image, found[0]):
+            return
+        topic, last = found[0], history.holding(Offset(start - 1))
+        settings = topic.settings
+        if settings.retention_ms and last.wall_ms <= trim.wall_ms - settings.retention_ms:
+            return
+        left = 0
+        for index in range(trim.index - 1, last.index, -1):
+            left += history.entry(LogIndex(index)).stored_bytes
+            if 0 < settings.retention_bytes <= left:
+                return
+        self.violated(
+            f"{topic.name}, group {sight.group_id}: entry {trim.index} removes what is before {start}, the last of it "
+            f"{trim.wall_ms - last.wall_ms} ms old, and leaves {left} bytes; {settings.retention_ms} ms (0: any age) "
+            f"and {settings.retention_bytes} bytes (0: any size) are to be kept"
+        )
+
+    def _group(self, partition: Partition) -> GroupId | None:
+        topic = self._histories.metadata().topics.get(partition.topic)
+        return None if topic is None else topic.partitions[partition.number].group
+
+
+def _is_bound(image: MetadataImage, topic: TopicRecord) -> bool:
+    """What the topic says of age and size is all that removes records."""
+    groups = [group for group in image.queue_groups.values() if group.topic_id == topic.topic_id]
+    return topic.settings.overflow != "drop_oldest" and all(group.settings.retention == "log" for group in groups)
+
+
+class Receipts(Invariant):
+    """L15: a receipt tells the truth about disks: every node that it names holds the record durably, and they are a
+    majority of the replicas at least. That is what makes "survives the loss of all but one of its holders" true.
+
+    Exception: a disk that has lost what it synced since, or was replaced, and the receipt of a duplicate too old to be
+    known."""
+
+    name = "L15 receipts"
+
+    def __init__(self, nodes: dict[int, SimNode]) -> None:
+        self._nodes = nodes
+
+    def ended(self, operation: Operation) -> None:
+        if not isinstance(operation, Send) or not operation.is_promised or operation.log_index == 0:
+            return
+        found = self._replicas(operation.partition)
+        if found is None:
+            return
+        group, count = found
+        self.require(
+            2 * len(operation.replicas) > count,
+            f"{operation.partition}: {operation.value!r} is acknowledged on nodes {operation.replicas} of {count}",
+        )
+        for number in operation.replicas:
+            node = self._nodes[number]
+            row = node.durable.rows.get(group)
+            held = 0 if row is None else node.durable.last.get(row.generation, 0)
+            self.require(
+                held >= operation.log_index or node.has_ever_lost,
+                f"{operation.partition}: the receipt of {operation.value!r} names node {number}, whose disk ends at "
+                f"entry {held}, not {operation.log_index}",
+            )
+
+    def _replicas(self, partition: Partition) -> tuple[GroupId, int] | None:
+        for node in self._nodes.values():
+            if node.assembly is not None:
+                image: MetadataImage = node.assembly.controller.image
+                topic = image.topics.get(partition.topic)
+                if topic is not None:
+                    record = topic.partitions[partition.number]
+                    return record.group, len(record.replicas)
+        return None
+
+
+class WithinDepth(Invariant):
+    """L16: a partition is only as deep as its topic allows, by what its leader had applied when it took a batch; what
+    was refused for that is counted by those who refused it, and so is what was removed to make room. (That a refused
+    record is never read is L5.) Exceptions: where the oldest are dropped, what workers have on their hands is not;
+    where records are sampled, twice the limit counts; who waits for room and gets none in time is not counted."""
+
+    name = "L16 depth"
+
+    def final(self, final: Final) -> None:
+        plan = final.depth
+        if plan is None:
+            return
+        for partition, logs in final.logs.items():
+            if partition.topic == plan.topic and plan.overflow != "drop_oldest":
+                amiss = too_deep(plan, logs[0])
+                self.require(not amiss, f"{partition}: {amiss}")
+        reasons = [send.reason for send in final.oracle.sends.values() if send.partition.topic == plan.topic]
+        dropped = reasons.count(OverflowDropped.reason)
+        self.require(
+            dropped <= final.dropped,
+            f"{plan}: by their errors {dropped} records were dropped, nodes have counted {final.dropped}",
+        )
+        self.require(
+            plan.overflow == "block" or final.calls_refused <= 2 * final.refused,
+            f"{plan}: {final.calls_refused} calls were refused, nodes have counted {final.refused} records",
+        )
+        if plan.overflow == "drop_oldest" and not final.forgets:
+            self._check_dropped(plan, final)
+
+    def _check_dropped(self, plan: DepthPlan, final: Final) -> None:
+        """Nothing else removes records: what a group never saw was dropped."""
+        for judged in final.queues:
+            skipped = sum(group.state.counters[QueueCounter.SKIPPED] for group in judged.groups.values())
+            self.require(
+                skipped <= final.dropped,
+                f"{plan}: {judged.history.name} lacks {skipped} records, nodes have counted {final.dropped} as dropped",
+            )

@@ -1,0 +1,200 @@
+"""What the controller decides, and what nodes know of it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from dataclasses import fields
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Term
+from raftmq.core.metadata import events
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.entry import LogEntry
+from raftmq.testing.sim.invariants.base import Final, Invariant, Sight
+from raftmq.testing.sim.oracle import Answer, Operation, TopicChange
+from raftmq.testing.sim.retaining import Histories
+from raftmq.testing.sim.world.node import NodeProcess
+
+
+class Topics(Invariant):
+    """C2: names and numbers of topics and groups are given once: of racing creations one wins, and no id comes again,
+    not even after a deletion. A client that was answered that it created a topic, or deleted it, did that, each of them
+    once and after it was asked for; one that was answered that it surely did not, did not. In the end there are those
+    topics that were created and not deleted. No exception."""
+
+    name = "C2 topics"
+
+    def __init__(self, histories: Histories) -> None:
+        self._history = histories.of(CONTROLLER_GROUP)
+        self._done = LogIndex(0)
+        self._topics: dict[int, tuple[LogIndex, str]] = {}
+        self._groups: dict[int, LogIndex] = {}
+        self._there: dict[int, str] = {}
+        self._happened: dict[tuple[str, str], list[LogIndex]] = defaultdict(list)
+        """Where the log says so, by what was done and the name."""
+        self._asked: dict[tuple[str, str], list[tuple[LogIndex, TopicChange]]] = defaultdict(list)
+        """With the last entry that was committed before."""
+
+    def saw(self, sight: Sight) -> None:
+        if sight.group_id != CONTROLLER_GROUP:
+            return
+        for index in range(self._done + 1, sight.commit + 1):
+            entry = self._history.entry(LogIndex(index))
+            self._done = entry.index
+            if entry.kind is EntryKind.COMMAND:
+                self._replay(entry)
+
+    def _replay(self, entry: LogEntry) -> None:
+        for event in events.decode(entry.inline, entry.version):
+            if isinstance(event, events.TopicCreated):
+                self._created(event, entry.index)
+            elif isinstance(event, events.PartitionsAdded):
+                self._number(event.partitions, entry.index)
+            elif isinstance(event, events.TopicDeleted):
+                name = self._there.pop(event.topic_id, None)
+                self.require(
+                    name is not None, f"topic id {event.topic_id} is deleted at {entry.index}, and is not there"
+                )
+                self._happened["delete", name or ""].append(entry.index)
+
+    def _created(self, event: events.TopicCreated, index: LogIndex) -> None:
+        first = self._topics.setdefault(event.topic_id, (index, event.name))
+        self.require(first == (index, event.name), f"topic id {event.topic_id} is {event.name} at {index}, was {first}")
+        self._number(event.partitions, index)
+        self._there[event.topic_id] = event.name
+        self._happened["create", event.name].append(index)
+
+    def _number(self, partitions: Iterable[events.PartitionAssigned], index: LogIndex) -> None:
+        for partition in partitions:
+            at = self._groups.setdefault(partition.group, index)
+            self.require(at == index, f"group {partition.group} is created at {index}, and was at {at}")
+
+    def ended(self, operation: Operation) -> None:
+        if isinstance(operation, TopicChange) and operation.answer is Answer.PENDING:
+            self._asked[operation.action, operation.name].append((self._done, operation))
+
+    def final(self, final: Final) -> None:
+        for (action, name), asked in self._asked.items():
+            self._compare(action, name, asked)
+        for node in final.nodes:
+            there = {topic.topic_id: topic.name for topic in node.core.controller.image.topics.values()}
+            self.require(there == self._there, f"node {node.number} has topics {there}, the log says {self._there}")
+
+    def _compare(self, action: str, name: str, asked: list[tuple[LogIndex, TopicChange]]) -> None:
+        happened = self._happened[action, name]
+        answered = [(since, change) for since, change in asked if change.answer is Answer.OK]
+        for since, change in answered:
+            times, clients = sum(at > since for at in happened), sum(other >= since for other, _ in answered)
+            self.require(
+                times >= clients,
+                f"{clients} clients that asked after entry {since} were answered that they did it: {action} {name}, "
+                f"which happened {times} times",
+            )
+            self.require(
+                not change.topic_id or self._topics.get(change.topic_id, (0, ""))[1] == name,
+                f"{name} was created as topic id {change.topic_id}, which the log does not say",
+            )
+        possible = sum(change.answer is not Answer.FAILED for _, change in asked)
+        self.require(
+            len(happened) <= possible,
+            f"{action} {name} happened at {happened}, and only {possible} were not answered that it surely did not",
+        )
+
+
+class ToldLeaders(Invariant):
+    """C4: nodes that report who leads a group in a term all report the same, and the truth: one leader an epoch; and
+    what a process reports never goes back to an older term. No exception."""
+
+    name = "C4 reported leaders"
+
+    def __init__(self) -> None:
+        self._leaders: dict[tuple[GroupId, Term], NodeId] = {}
+        self._reported: dict[tuple[str, GroupId], Term] = {}
+
+    def saw(self, sight: Sight) -> None:
+        assembly = sight.process.assembly
+        assert assembly is not None
+        answered = assembly.host.leader_of(sight.group_id)
+        if answered is not None:
+            node, term = answered
+            first = self._leaders.setdefault((sight.group_id, term), node)
+            if first != node:
+                self.violated(f"group {sight.group_id}, term {term}: {sight.process.name} says {node}, was {first}")
+            reporter = sight.process.name, sight.group_id
+            newest = self._reported.get(reporter)
+            if term != newest:
+                self._reported[reporter] = term
+                if newest is not None and term < newest:
+                    self.violated(f"group {sight.group_id}: {sight.process.name} reports term {term}, after {newest}")
+
+
+class DeletedStays(Invariant):
+    """C5: a deleted topic stays deleted: once the cluster is quiet no node holds a replica of a group that is in no
+    topic, however long it was away. No exception."""
+
+    name = "C5 deleted stays deleted"
+
+    def final(self, final: Final) -> None:
+        for node in final.nodes:
+            known = node.core.controller.image.groups
+            for group_id in node.core.replicas.groups:
+                self.require(
+                    group_id == CONTROLLER_GROUP or group_id in known,
+                    f"node {node.number} holds group {group_id}, which is in no topic",
+                )
+
+
+class Incarnations(Invariant):
+    """C6: no two processes go by one name: a node, its disk and how often it has started there say which one it is, for
+    ever. In the end the metadata names the disk of each node, and no start that is still to come. No exception: that a
+    node has started once more it says a moment later."""
+
+    name = "C6 incarnations"
+
+    def __init__(self) -> None:
+        self._processes: dict[tuple[int, int], NodeProcess] = {}
+        """By disk and start."""
+
+    def booted(self, process: NodeProcess) -> None:
+        info = process.info
+        first = self._processes.setdefault((info.store, info.boot), process)
+        self.require(first is process, f"{process.name} is start {info.boot} of disk {info.store}, as {first.name} was")
+
+    def final(self, final: Final) -> None:
+        for node in final.nodes:
+            known = node.core.controller.image.nodes[node.config.node_id]
+            assert node.process is not None
+            info = node.process.info
+            self.require(
+                known.id.store == info.store and known.boot_count <= info.boot,
+                f"{node.process.name} is start {info.boot} of disk {info.store}, the metadata says "
+                f"{known.boot_count} of {known.id.store}",
+            )
+
+
+class EqualImages(Invariant):
+    """C7: the image of every node equals a replay of the whole metadata log up to the node's applied index, in every
+    field and index. This holds whether the node has replayed the log, read its stored rows, or installed a snapshot."""
+
+    name = "C7 equal images"
+
+    def __init__(self, histories: Histories) -> None:
+        self._history = histories.of(CONTROLLER_GROUP)
+        self._reference = MetadataMachine()
+        self._images = [self._reference.image]
+        """The reference image after each entry, by log index."""
+
+    def saw(self, sight: Sight) -> None:
+        machine = sight.group.machine
+        if not isinstance(machine, MetadataMachine) or not sight.has_applied:
+            return
+        for index in range(len(self._images), machine.applied_index + 1):
+            self._reference.apply(self._history.entry(LogIndex(index)))
+            self._images.append(self._reference.image)
+        image, expected = machine.image, self._images[machine.applied_index]
+        if image != expected:
+            names = [field.name for field in fields(MetadataImage)]
+            differing = [name for name in names if getattr(image, name) != getattr(expected, name)]
+            self.violated(f"{sight} at entry {machine.applied_index}: {differing} differ from a replay of the log")

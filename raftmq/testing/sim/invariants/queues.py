@@ -1,0 +1,415 @@
+"""Q1 to Q9, and Q11 to Q13: deliveries of queue groups, by what workers were answered and by what the log says."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from hashlib import blake2b
+
+from raftmq.common.ids import GroupId, LogIndex
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.queues.checks import check_numbers
+from raftmq.core.partition.queues.group import Now
+from raftmq.core.partition.queues.ops import UNWORKED
+from raftmq.node.replica.replica import Replica
+from raftmq.testing.history.history import NEVER, Outcome, Value
+from raftmq.testing.history.properties.findings import Findings
+from raftmq.testing.history.properties.queues import (
+    judge_results,
+    queue_attempts,
+    queue_key_order,
+    queue_leases,
+    queue_no_redelivery,
+    queue_tokens,
+)
+from raftmq.testing.sim.ack_and_publish import is_result
+from raftmq.testing.sim.invariants.base import Final, Invariant, Sight
+from raftmq.testing.sim.oracle import Partition, PublishedResults, named
+from raftmq.testing.sim.queue_truth import Group, LetterOf, QueueLog, QueueOutcome, acknowledged
+from raftmq.testing.sim.retaining import stored
+
+
+class ExclusiveToken(Invariant):
+    """Q1: a delivery token is exclusive: it is given to one worker, of the settlements on it one kind is accepted, and
+    none when a worker has the message under a newer token. What a worker is answered to its settlement is what the log
+    says. Exceptions: late acknowledgements (Q13); the same settlement again is answered the same; a message that its
+    group begins anew, or that is driven again, is another one."""
+
+    name = "Q1 exclusive token"
+
+    def final(self, final: Final) -> None:
+        self.expect_none(queue_tokens(final.lives))
+        for judged in final.queues:
+            said = Counter((settlement.token, settlement.kind) for settlement in judged.history.settlements)
+            for settlement in judged.history.settlements:
+                is_repeated = said[settlement.token, settlement.kind] > 1
+                if settlement.kind == "extend" or settlement.outcome is Outcome.INFO:
+                    continue
+                if settlement.outcome is Outcome.FAIL and is_repeated:
+                    continue  # the lease was over when it was said again; the first time it may have counted
+                group = judged.groups.get(settlement.partition)
+                accepted = set() if group is None else group.accepted.get((settlement.lease, settlement.offset), set())
+                self.require(
+                    (settlement.kind in accepted) == (settlement.outcome is Outcome.OK),
+                    f"{judged.history.name}, {settlement.partition} offset {settlement.offset} under lease "
+                    f"{settlement.lease}: a worker was answered {settlement.outcome.name} of {settlement.kind}, the "
+                    f"log has {sorted(accepted)}",
+                )
+
+
+class NoRedelivery(Invariant):
+    """Q2: what is done stays done, as ``queue_no_redelivery`` has it. Exceptions: its group begins anew, or the message
+    is redriven."""
+
+    name = "Q2 no redelivery"
+
+    def final(self, final: Final) -> None:
+        self.expect_none(queue_no_redelivery(final.lives))
+
+
+class NoVanish(Invariant):
+    """Q3: nothing vanishes: in the end every record that a group began with was acknowledged by a worker, or nobody
+    knows whether it was, or it is parked. Exceptions: the group drops what has expired, what fails too often, or what
+    is too much; somebody purged it, or cancelled it before its time had come; a transaction acknowledged it; it was
+    moved to the topic of dead letters (Q9); it waits for its time; the topic's rules, or those of another group,
+    removed it first, unless it was scheduled. What is redriven is there again, however late it is."""
+
+    name = "Q3 no vanish"
+
+    def final(self, final: Final) -> None:
+        for judged in final.queues:
+            for partition, records in final.read.items():
+                group = judged.groups.get(named(partition))
+                if group is not None:
+                    offsets = [offset for offset, _, _ in records if offset >= group.state.start]
+                    self._check(judged, partition, group, offsets)
+
+    def _check(self, judged: QueueOutcome, partition: Partition, group: Group, offsets: list[int]) -> None:
+        state, truth = group.state, judged.truths[named(partition)]
+        lost = sorted(group.lost.items())
+        self.require(not lost, f"{judged.history.name}, {partition}: {lost[:1]}")
+        done = acknowledged(judged.history, named(partition), group)
+        for offset in offsets:
+            if offset in done or offset in state.open:
+                continue  # what is open is parked, or waits for its time: see ``queue_workers``
+            settings, has_expired = judged.plan.settings, offset in truth.expires or offset < state.expired_below
+            self.require(
+                (has_expired and not group.drives[offset] and settings.at_expiry == "drop")
+                or settings.at_end == "drop"
+                or offset in group.purged
+                or offset in group.cancelled
+                or offset in group.transacted
+                or offset in group.acked_late
+                or offset in group.removed
+                or (offset in group.dropped and settings.at_overflow == "drop")
+                or (judged.can_skip and offset < truth.gone_below),
+                f"{judged.history.name}, {partition} offset {offset}: it is done, and no worker acknowledged it",
+            )
+
+
+class Attempts(Invariant):
+    """Q4: the number of a delivery is the number of grants that the log has of its message, less those that were given
+    back unseen, and failures are what failed: retries that were accepted and leases that ran out. A message is parked
+    when its failures reach the limit, or a worker parks it; not before, but by Q11. Exceptions: groups that drop such a
+    message; those for which a lease that runs out is no failure."""
+
+    name = "Q4 attempts"
+
+    def final(self, final: Final) -> None:
+        self.expect_none(queue_attempts(final.lives))
+        for judged in final.queues:
+            for delivery in judged.history.deliveries:
+                group = judged.groups.get(delivery.partition)
+                granted = None if group is None else group.attempts.get((delivery.lease, delivery.offset))
+                self.require(
+                    delivery.attempt == granted,
+                    f"{judged.history.name}, {delivery}: lease {delivery.lease} has attempt {delivery.attempt}, by "
+                    f"the log it is {granted}",
+                )
+
+
+class LeasesApart(Invariant):
+    """Q5: leases of one message do not overlap, as ``queue_leases`` has it. Exception: where a node's clock runs faster
+    than the workers' do, leases end early; only Q1 is promised then."""
+
+    name = "Q5 lease overlap"
+
+    def final(self, final: Final) -> None:
+        if not final.may_lease_end_early:
+            self.expect_none(queue_leases(final.lives))
+
+
+WHOLE_EVERY = 4
+"""Log indexes between two looks at everything."""
+
+
+class OnePlace(Invariant):
+    """Q6: every record that a queue group knows is closed, or in exactly one place, and the numbers add up; replicas
+    that have applied the same entries have the same delivery state, and would write the same rows. No exception.
+
+    To look at all of it costs as much as there are open records: that is done at every fourth index, and at the end.
+    What differs once goes on to differ, and a record that is lost is still lost. In between the numbers have to add up.
+    """
+
+    name = "Q6 one place for each record"
+
+    def __init__(self) -> None:
+        self._rows: dict[tuple[GroupId, LogIndex], bytes] = {}
+
+    def saw(self, sight: Sight) -> None:
+        machine = sight.group.machine
+        if not isinstance(machine, PartitionMachine) or not machine.queues or not sight.has_applied:
+            return
+        if machine.applied_index % WHOLE_EVERY == 0:
+            self._look(sight.group, machine)
+        else:
+            self._numbers(sight.group, machine)
+
+    def final(self, final: Final) -> None:
+        for node in final.nodes:
+            for group in node.core.replicas.groups.values():
+                if isinstance(group.machine, PartitionMachine) and group.machine.queues:
+                    self._look(group, group.machine)
+
+    def _numbers(self, group: Replica, machine: PartitionMachine) -> None:
+        try:
+            for queue in machine.queues.groups.values():
+                check_numbers(queue)
+        except AssertionError as error:
+            self.violated(f"group {group.id}: {group.me}: {error}")
+
+    def _look(self, group: Replica, machine: PartitionMachine) -> None:
+        try:
+            machine.queues.check(Now(machine.log_tick, machine.wall_ms))
+        except AssertionError as error:
+            self.violated(f"group {group.id}: {group.me}: {error}")
+        total = blake2b(digest_size=16)
+        for kind, key, value in machine.queues.all_rows():
+            total.update(b"%d %d %d " % (kind, len(key), len(value)) + key + value)
+        rows = total.digest()
+        self.require(
+            self._rows.setdefault((group.id, machine.applied_index), rows) == rows,
+            f"group {group.id} at applied index {machine.applied_index}: {group.me} has another state",
+        )
+
+
+class KeyOrder(Invariant):
+    """Q7: keys keep their order, as ``queue_key_order`` has it; and by the log, no message is acknowledged while an
+    earlier one of its key is yet to come again. Exceptions: its group begins anew, or a message is redriven."""
+
+    name = "Q7 key order"
+
+    def final(self, final: Final) -> None:
+        self.expect_none(queue_key_order(final.lives))
+        for judged in final.queues:
+            for partition, group in judged.groups.items():
+                for offset, later in group.overtaken.items():
+                    self.violated(f"{judged.history.name}, {partition} offset {offset}: {later} was done before it")
+
+
+KEYS_ENOUGH = 10_000
+"""A group that keeps so many forgets none in a run."""
+Offsets = Mapping[tuple[Partition, bytes], int]
+Message = tuple[str, int, int]
+"""Partition, offset, and how often its group had begun anew."""
+
+
+class EffectivelyOnce(Invariant):
+    """Q8: acknowledged and published is one step. What a worker publishes together with its acknowledgements stands in
+    the log whole or not at all, in the entry that acknowledges the very messages that it comes of; of a message, and of
+    work that is known by a key, one result is published at most; whose result is published is not handed out again; and
+    where workers acknowledge nothing without a result, each message that is acknowledged has exactly one. Exceptions:
+    its group begins anew, which makes a message another one, and forgets keys; and groups that remember only the newest
+    few keys."""
+
+    name = "Q8 effectively once"
+
+    def final(self, final: Final) -> None:
+        found = {
+            (partition, value): offset
+            for partition, records in final.read.items()
+            for offset, value, _ in records
+            if is_result(value)
+        }
+        stored: dict[Value, int] = {value: offset for (_, value), offset in found.items()}
+        seen = Findings()
+        for life in final.lives.queues.values():
+            judge_results(life, stored, seen)
+        self.expect_none(seen)
+        for judged in final.queues:
+            published: dict[Message, int] = {}
+            keys: set[tuple[str, int, bytes]] = set()
+            for results in final.oracle.results:
+                if results.queue == judged.history.name and self._is_published(results, found):
+                    self._check_entry(judged, results, found)
+                    self._check_once(judged, results, published, keys)
+            self._check_closed(judged, published)
+            if judged.plan.results.share == 1.0:
+                self._check_all(judged, published, keys, final)
+
+    def _is_published(self, results: PublishedResults, found: Offsets) -> bool:
+        at = [found.get((results.partition, value)) for value in results.values]
+        if at[0] is None:
+            self.require(at.count(None) == len(at), f"{results}: only a part of it is published, at {at}")
+            return False
+        self.require(at == list(range(at[0], at[0] + len(at))), f"{results}: it is published in pieces, at {at}")
+        return True
+
+    def _check_entry(self, judged: QueueOutcome, results: PublishedResults, found: Offsets) -> None:
+        """It is one entry with settlements on its messages, and on no others."""
+        first = found[results.partition, results.values[0]]
+        behind, settles = judged.truths[named(results.partition)].together.get(first, (0, ()))
+        said = sorted((op.lease, offset) for op in settles for offset in op.offsets)
+        self.require(
+            behind == first + len(results.values) and said == sorted(results.claims),
+            f"{results}: it is published at offset {first}, together with settlements on {said}",
+        )
+
+    def _check_once(
+        self,
+        judged: QueueOutcome,
+        results: PublishedResults,
+        published: dict[Message, int],
+        keys: set[tuple[str, int, bytes]],
+    ) -> None:
+        where = named(results.partition)
+        group = judged.groups[where]
+        for lease, offset in results.claims:
+            era = group.lives[lease, offset].era
+            acked = group.acked.get((offset, era), (0, b""))
+            self.require(
+                acked[0] == lease, f"{results}: it is published, and offset {offset} was acknowledged under {acked[0]}"
+            )
+            published[where, offset, era] = lease
+        era = group.lives[results.claims[0]].era
+        for key in results.keys:
+            forgets = judged.plan.settings.processed_keys_max < KEYS_ENOUGH
+            self.require(forgets or (where, era, key) not in keys, f"{results}: the work {key!r} has a result already")
+            keys.add((where, era, key))
+
+    def _check_closed(self, judged: QueueOutcome, published: Mapping[Message, int]) -> None:
+        """Whether a worker had an answer or not: what its result says is done is done in the end."""
+        for (where, offset, era), lease in published.items():
+            group = judged.groups[where]
+            self.require(
+                era != group.seeks or offset not in group.state.open,
+                f"{judged.history.name}, {where} offset {offset}: its result was published under lease {lease}, and it "
+                f"is not done",
+            )
+
+    def _check_all(
+        self, judged: QueueOutcome, published: Mapping[Message, int], keys: set[tuple[str, int, bytes]], final: Final
+    ) -> None:
+        """Nothing is acknowledged without a result of it, or of the same work."""
+        works = {(where, key) for where, _, key in keys}
+        for partition, records in final.read.items():
+            where = named(partition)
+            results = {offset for offset, value, _ in records if is_result(value)}
+            acked = judged.groups[where].acked if where in judged.groups else {}
+            for (offset, era), (lease, key) in acked.items():
+                self.require(
+                    offset in results or (where, offset, era) in published or (where, key) in works,
+                    f"{judged.history.name}, {where} offset {offset}: it was acknowledged under lease {lease}, and "
+                    f"nothing was published",
+                )
+
+
+class DeadLetters(Invariant):
+    """Q9: what is parked reaches the topic of dead letters: of every message that is parked in the end there is a copy,
+    and as many as a leader has said that there are, each with its key, its value and a reason; so what is removed once
+    it has been copied is never in neither place. There are no more copies of a message than times that it was parked,
+    and none of what never was. Where a leader dies in between, the id of the copy has it stored once. Exception: copies
+    that share a request with others may be there more often."""
+
+    name = "Q9 dead letters"
+
+    def final(self, final: Final) -> None:
+        known: set[LetterOf] = set()
+        for judged in final.queues:
+            if judged.plan.settings.has_dead_letters:
+                for partition in final.logs:
+                    group = judged.groups.get(named(partition))
+                    if group is not None:
+                        known |= self._check(judged, partition, group, final)
+        strangers = sorted(final.letters.keys() - known)
+        self.require(not strangers, f"{strangers[:1]}: it was never parked, and is among the dead letters")
+
+    def _check(self, judged: QueueOutcome, partition: Partition, group: Group, final: Final) -> set[LetterOf]:
+        where, copied = named(partition), set[LetterOf]()
+        originals = {offset: record for offset, record, _ in stored(final.logs[partition][0])}
+        for offset in sorted({*group.parkings, *group.routed, *group.state.parked.offsets}):
+            of = LetterOf(judged.history.name, where, offset)
+            letters = final.letters.get(of, [])
+            self.require(letters or offset not in group.state.parked.offsets, f"{of}: it is parked, and was not copied")
+            said, most = group.routed[offset], group.parkings[offset]
+            alone = [] if judged.plan.settings.dead_letter_exchange else letters
+            self.require(
+                said <= len(letters) and sum(letter.reason not in UNWORKED for letter in alone) <= most,
+                f"{of}: it was parked {most} times, said to be copied {said} times, and copied {len(letters)} times: "
+                f"{letters}",
+            )
+            original = originals[offset]
+            for letter in letters:
+                self.require(
+                    (letter.key, letter.value) == (original.key, original.value)
+                    and (letter.attempts > 0 or letter.reason in UNWORKED)
+                    and letter.failures <= letter.attempts
+                    and letter.reason,
+                    f"{of}: the copy is {letter}, the message {original.key!r}: {original.value!r}",
+                )
+            copied.add(of)
+        return copied
+
+
+class Limits(Invariant):
+    """Q11: a group loses what its settings say, and no more: nothing expires for its age before that is reached, by the
+    log's own stamps; of too many messages as many stay as the limit allows; and none is delivered more often than
+    allowed, for each time that it was redriven. No exception."""
+
+    name = "Q11 limits of a group"
+
+    def final(self, final: Final) -> None:
+        for judged in final.queues:
+            for partition, group in judged.groups.items():
+                self._check(f"{judged.history.name}, {partition}", judged, group, judged.truths[partition])
+
+    def _check(self, where: str, judged: QueueOutcome, group: Group, truth: QueueLog) -> None:
+        settings = judged.plan.settings
+        for offset, wall_ms in group.aged.items():
+            age_ms = wall_ms - truth.appended[offset]
+            self.require(0 < settings.message_ttl_ms <= age_ms, f"{where} offset {offset}: it expired at {age_ms} ms")
+        if not settings.max_depth_bytes:
+            self.require(group.kept <= {settings.max_depth_records}, f"{where}: only {sorted(group.kept)} were kept")
+        for (lease, offset), attempt in group.attempts.items() if settings.deliveries_max else ():
+            self.require(
+                attempt <= settings.deliveries_max * (1 + group.lives[lease, offset].drives),
+                f"{where} offset {offset}: lease {lease} is its delivery {attempt}",
+            )
+
+
+class OneActiveWorker(Invariant):
+    """Q12: in a group with one active worker, none is given messages of a partition while another has some, whoever
+    leads it. Exception: that one has begun to close."""
+
+    name = "Q12 one active worker"
+
+    def final(self, final: Final) -> None:
+        for judged in final.queues:
+            for delivery in judged.history.deliveries if judged.plan.settings.single_active_worker else ():
+                others = judged.groups[delivery.partition].beside[delivery.lease]
+                active = [name for name in others if final.oracle.left_at.get(name, NEVER) > delivery.time]
+                self.require(not active, f"{judged.history.name}, {delivery}: {sorted(active)} had messages, too")
+
+
+class OwnLeases(Invariant):
+    """Q13: by the log's own ticks, each message is its worker's exactly until the end that it was last given, alone or
+    with the others of its lease: nobody else is granted it before, and no settlement counts afterwards. It is told when
+    it was first delivered. Exception: with ``late_acks`` an acknowledgement may count later, while nobody has it."""
+
+    name = "Q13 own leases"
+
+    def final(self, final: Final) -> None:
+        for judged in final.queues:
+            for partition, group in judged.groups.items():
+                for wrong in group.holdings.wrong:
+                    self.violated(f"{judged.history.name}, {partition} {wrong}")

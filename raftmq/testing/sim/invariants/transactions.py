@@ -1,0 +1,205 @@
+"""What coordinators decide of transactions, and what partitions hold of them. (What clients are to see of them: T1 of
+``raftmq.testing.history.properties``; who may use an id: T2 and T3 of ``transaction_history``.)"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from raftmq.common.ids import GroupId, LogIndex, Offset
+from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.core.metadata.topics import GROUPS_TOPIC
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.batch import FLAG_COMMIT, FLAG_CONTROL, TRANSACTION_VERSION
+from raftmq.core.records.entry import LogEntry
+from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.transaction import Transaction
+from raftmq.testing.history.history import Outcome
+from raftmq.testing.sim.invariants.base import Final, Invariant, Sight
+from raftmq.testing.sim.oracle import Partition, Unit
+from raftmq.testing.sim.queue_truth import replay
+from raftmq.testing.sim.retaining import Histories
+from raftmq.v1 import types_pb2
+
+
+@dataclass(slots=True)
+class _Partition:
+    """Its transactions, by a plain look at its committed log."""
+
+    ends: list[Offset] = field(default_factory=lambda: [Offset(0)])
+    """Where readers end once the log is applied up to an index."""
+    open: dict[int, Offset] = field(default_factory=dict)
+    """By producer: the first record of the transaction that it has open."""
+
+
+class StableEnd(Invariant):
+    """T4: readers of a partition end exactly where the first transaction begins that is still open, on every replica;
+    so that end never falls. No exception."""
+
+    name = "T4 stable end"
+
+    def __init__(self) -> None:
+        self._partitions: dict[GroupId, _Partition] = {}
+
+    def committed(self, sight: Sight, entry: LogEntry) -> None:
+        known = self._partitions.setdefault(sight.group_id, _Partition())
+        if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
+            header = types_pb2.BatchHeader.FromString(entry.inline)
+            if header.flags & FLAG_CONTROL:
+                known.open.pop(header.producer_id, None)
+            else:
+                known.open.setdefault(header.producer_id, entry.base_offset)
+        known.ends.append(min(known.open.values(), default=entry.next_offset))
+        if known.ends[-1] < known.ends[-2]:
+            self.violated(f"group {sight.group_id}: entry {entry.index} takes readers back to {known.ends[-1]}")
+
+    def saw(self, sight: Sight) -> None:
+        machine, known = sight.group.machine, self._partitions.get(sight.group_id)
+        if known is None or not isinstance(machine, PartitionMachine) or machine.applied_index >= len(known.ends):
+            return
+        stable = known.ends[machine.applied_index]
+        if machine.last_stable_offset != stable:
+            self.violated(
+                f"{sight} has applied {machine.applied_index} and lets readers read up to "
+                f"{machine.last_stable_offset}, not {stable}"
+            )
+
+
+class Decisions(Invariant):
+    """T5: a transaction is decided once, by an entry of its coordinator's log, and every end that stands in a partition
+    says what was decided. Transactions that keep their epoch are told apart by the numbers of their ends. No
+    exception."""
+
+    name = "T5 decisions"
+
+    def __init__(self, histories: Histories) -> None:
+        self._histories = histories
+        self._machines: dict[GroupId, TransactionsMachine] = {}
+        """As their committed logs make them."""
+        self._decided: dict[tuple[int, int, int], bool] = {}
+        """By producer, epoch and number: whether it was committed."""
+        self._ends: set[tuple[int, int, int, bool]] = set()
+        """What partitions may be told: producer, its epoch from there on, the number, and whether it was committed."""
+        self._found: dict[tuple[int, int, int, bool], str] = {}
+        """Ends in partitions, and where the first one stands."""
+
+    def saw(self, sight: Sight) -> None:
+        if not isinstance(sight.group.machine, TransactionsMachine):
+            return
+        machine = self._machines.setdefault(sight.group_id, TransactionsMachine())
+        history = self._histories.of(sight.group_id)
+        for index in range(machine.applied_index + 1, len(history.chains)):
+            for result in machine.apply(history.entry(LogIndex(index))):
+                if isinstance(result, Transaction) and result.ended is not None and result.state.is_ending:
+                    self._decide(result)
+
+    def _decide(self, known: Transaction) -> None:
+        last = known.ended
+        assert last is not None
+        self._ends.add((last.producer_id, last.epoch_after, last.number, last.commit))
+        if last.epoch_after > last.epoch or last.number:
+            first = self._decided.setdefault((last.producer_id, last.epoch, last.number), last.commit)
+            self.require(first == last.commit, f"{last} was decided otherwise before")
+
+    def committed(self, sight: Sight, entry: LogEntry) -> None:
+        if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
+            header = types_pb2.BatchHeader.FromString(entry.inline)
+            if header.flags & FLAG_CONTROL:
+                end = header.producer_id, header.producer_epoch, header.first_sequence, bool(header.flags & FLAG_COMMIT)
+                self._found.setdefault(end, f"entry {entry.index} of group {sight.group_id}")
+
+    def final(self, final: Final) -> None:
+        for end, where in self._found.items():
+            self.require(end in self._ends, f"{where} ends a transaction as {end}, which nobody has decided")
+
+
+class EqualCoordinators(Invariant):
+    """T6: replicas of a coordinator that have applied the same entries know the same of every id, and a replica that
+    reads the rows that another would write comes to that very state. No exception."""
+
+    name = "T6 equal coordinators"
+
+    def __init__(self) -> None:
+        self._states: dict[tuple[GroupId, LogIndex], dict[str, Transaction]] = {}
+
+    def saw(self, sight: Sight) -> None:
+        machine = sight.group.machine
+        if not isinstance(machine, TransactionsMachine) or machine.applied_index == 0 or not sight.has_applied:
+            return
+        at, state = (sight.group_id, machine.applied_index), dict(machine.transactions)
+        if at not in self._states:
+            self._states[at] = state
+            again, rows = TransactionsMachine(), machine.all_rows()
+            again.restore(rows)
+            self.require(
+                again.transactions == state
+                and sorted(again.unsettled) == sorted(machine.unsettled)
+                and again.all_rows() == rows,
+                f"{sight} would be restored to another state at {machine.applied_index}",
+            )
+        else:
+            self.require(
+                self._states[at] == state, f"{sight} at {machine.applied_index}: {state}, not {self._states[at]}"
+            )
+
+
+class OneFate(Invariant):
+    """T7: what a transaction has acknowledged of a queue, and committed of a consumer group, counts if its records do,
+    and else does not; and a message is acknowledged by one transaction that counts, at most. Exceptions: what had no
+    answer may be a part of it, or not; and the topic's retention may remove a message before."""
+
+    name = "T7 one fate"
+
+    def __init__(self, histories: Histories) -> None:
+        self._histories = histories
+
+    def final(self, final: Final) -> None:
+        units = [unit for unit in final.oracle.transactions if unit.acknowledged or unit.offsets]
+        if not units:
+            return
+        there = {value for records in final.read.values() for _, value, _ in records}
+        counting = [unit for unit in units if _counts(unit, there)]
+        for partition, logs in final.logs.items():
+            final.oracle.counts["messages billed"] += self._check_messages(partition, logs[0], counting)
+        counted = self._counted_offsets()
+        final.oracle.counts["offsets committed in transactions"] += len(counted)
+        for unit in counting:
+            lost = [offset for offset, is_sure in unit.offsets.items() if is_sure and offset not in counted]
+            self.require(not lost, f"{unit.name} counts, and its offset {lost} never did")
+        strange = counted.difference(*(unit.offsets for unit in counting))
+        self.require(not strange, f"offsets {sorted(strange)} have counted, and their transactions do not")
+
+    def _check_messages(self, partition: Partition, log: list[LogEntry], counting: list[Unit]) -> int:
+        """Returns how many are done by transactions."""
+        truth = replay(log)
+        done = {offset for group in truth.groups.values() for offset in group.transacted}
+        tried, billed = set[int](), dict[int, Unit]()
+        for unit in counting:
+            for (where, offset), is_sure in unit.acknowledged.items():
+                if where != partition:
+                    continue
+                tried.add(offset)
+                if is_sure:
+                    first, what = billed.setdefault(offset, unit), f"{partition} offset {offset}"
+                    self.require(first is unit, f"{what} is acknowledged by {first.name}, and by {unit.name}")
+                    self.require(offset in done or offset < truth.gone_below, f"{unit.name} counts, {what} is not done")
+        self.require(done <= tried, f"{partition}: {sorted(done - tried)} are done by transactions that do not count")
+        return len(done)
+
+    def _counted_offsets(self) -> set[int]:
+        """All that any group has had at any time, by the logs of the coordinators."""
+        topic, counted = self._histories.metadata().topics.get(GROUPS_TOPIC), set[int]()
+        for partition in () if topic is None else topic.partitions:
+            history, machine = self._histories.of(partition.group), GroupsMachine()
+            for index in range(1, len(history.chains)):
+                machine.apply(history.entry(LogIndex(index)))
+                for group in machine.groups.values():
+                    counted.update(committed.position.offset for committed in group.offsets.values())
+        return counted
+
+
+def _counts(unit: Unit, there: set[bytes]) -> bool:
+    """Whether it is committed: as its user was told, or else by its records, of which one was acknowledged."""
+    if unit.outcome is not Outcome.INFO:
+        return unit.outcome is Outcome.OK
+    return any(send.value in there for send, _ in unit.sends)

@@ -1,0 +1,119 @@
+"""Who has which message until when, by the ops of a partition's log and their answers alone.
+
+It is counted here once more, message by message and without the state machine's leases, and each answer is compared
+with it: that is exact, where what workers saw by their own clocks can only give bounds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+
+from raftmq.core.partition.queues.commands import (
+    Extend,
+    Extended,
+    Grant,
+    Granted,
+    QueueAnswer,
+    QueueOp,
+    Reserve,
+    Retime,
+    Retimed,
+    Settle,
+    Settled,
+    SettleKind,
+    Sought,
+    Status,
+)
+from raftmq.core.partition.queues.settings import QueueSettings
+
+
+@dataclass(slots=True)
+class _Holding:
+    lease: int
+    deadline: int
+    """Log tick."""
+    is_single: bool
+    """Its lease was granted for it alone, so that it never leaves it."""
+    is_own: bool = False
+    """Its end is no longer that of the others."""
+
+
+class Holdings:
+    """Of one group in one partition."""
+
+    def __init__(self) -> None:
+        self.wrong: list[str] = []
+        """Answers that cannot be."""
+        self.counts: Counter[str] = Counter()
+        self._held: dict[int, _Holding] = {}
+        self._first_ms: dict[int, int] = {}
+        self._acked: set[int] = set()
+
+    def note(self, op: QueueOp, answer: QueueAnswer, tick: int, settings: QueueSettings) -> None:
+        """An entry of this log tick has answered `op`."""
+        match op, answer:
+            case Grant() as grant, Granted() as granted:
+                self._granted(granted, tick, grant.lease_ms or settings.lease_ms)
+            case Extend() as extend, Extended():
+                for held in self._held.values():
+                    if held.lease == extend.lease and held.deadline > tick and not held.is_own:
+                        held.deadline = max(held.deadline, tick + extend.lease_ms)
+            case Retime() as retime, Retimed(statuses):
+                for offset, status in zip(retime.offsets, statuses, strict=True):
+                    self._retimed(retime, offset, status, tick)
+            case Settle() as settle, Settled(statuses):
+                for offset, status in zip(settle.offsets, statuses, strict=True):
+                    self._settled(settle, offset, status, tick, takes_late=settings.late_acks)
+            case Reserve() as reserve, Settled(statuses):
+                for offset, status in zip(reserve.offsets, statuses, strict=True):
+                    if status is Status.OK:
+                        self._held.pop(offset, None)
+            case _, Sought():
+                self._held.clear()
+                self._acked.clear()
+
+    def _holder(self, offset: int, tick: int) -> _Holding | None:
+        held = self._held.get(offset)
+        return held if held is not None and held.deadline > tick else None
+
+    def _granted(self, answer: Granted, tick: int, lease_ms: int) -> None:
+        for offset in answer.offsets:
+            if (held := self._holder(offset, tick)) is not None:
+                self.wrong.append(f"offset {offset}: granted in lease {answer.lease} at tick {tick}, during {held}")
+            if offset in self._acked:
+                self.wrong.append(f"offset {offset}: granted in lease {answer.lease}, and acknowledged before")
+            self._held[offset] = _Holding(answer.lease, tick + lease_ms, len(answer.offsets) == 1)
+            if answer.attempt(offset) == 1:
+                self._first_ms[offset] = answer.wall_ms
+            elif (told := answer.first_ms.get(offset, 0)) != self._first_ms[offset]:
+                self.wrong.append(f"offset {offset}: first delivered at {self._first_ms[offset]}, not at {told}")
+
+    def _retimed(self, op: Retime, offset: int, status: Status, tick: int) -> None:
+        held = self._holder(offset, tick)
+        if (held is not None and held.lease == op.lease) != (status is Status.OK):
+            self.wrong.append(f"offset {offset}: {status.name} for another end of lease {op.lease} at {tick}: {held}")
+        elif held is not None and status is Status.OK:
+            deadline = tick + op.lease_ms
+            change = "ended at once" if not op.lease_ms else "shortened" if deadline < held.deadline else "prolonged"
+            self.counts[f"leases of single messages {change}"] += 1
+            held.deadline, held.is_own = deadline, not held.is_single
+
+    def _settled(self, op: Settle, offset: int, status: Status, tick: int, *, takes_late: bool) -> None:
+        held, is_taken = self._holder(offset, tick), status not in (Status.LEASE_EXPIRED, Status.DUPLICATE)
+        may_be_late = takes_late and op.kind is SettleKind.ACK
+        if op.kind is SettleKind.ACK and is_taken:
+            self._acked.add(offset)
+        if held is not None and held.lease == op.lease:
+            del self._held[offset]
+            is_right = is_taken
+        elif may_be_late and held is None:
+            self.counts["late acknowledgements taken"] += is_taken
+            is_right = True
+        else:
+            self.counts["late acknowledgements of what another has"] += may_be_late
+            is_right = status is Status.LEASE_EXPIRED if may_be_late else not is_taken
+        if not is_right:
+            self.wrong.append(
+                f"offset {offset}: {status.name} for {op.kind.name} of lease {op.lease} at {tick}: {held}"
+            )

@@ -1,0 +1,53 @@
+"""All machines are busy with something else, for long. Nobody is gone, so nobody is to be replaced: leaderships last,
+and producers are answered, late as everything is."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raftmq.common.ids import GroupId, Term
+from raftmq.testing.sim.invariants import Violated
+from raftmq.testing.sim.oracle import Answer
+
+if TYPE_CHECKING:
+    from raftmq.testing.sim.world.cluster import SimCluster
+
+PARTS = 4
+"""In the first one nodes find out how late they are. In each of the others something has to be acknowledged."""
+
+
+class Overload:
+    """`pick`: how busy the machines are."""
+
+    def __init__(self, cluster: SimCluster, pick: int) -> None:
+        self._cluster = cluster
+        longest = cluster.plan.election_ms * (500 + pick % 2_000)
+        self._turn_micros = longest // 4, longest
+        self._terms: dict[GroupId, Term] = {}
+        self._acknowledged = 0
+
+    def begin(self, length: int) -> None:
+        """For so many microseconds. Raises Violated, on the agenda."""
+        for node in self._cluster.nodes.values():
+            if node.process is not None:
+                node.process.turn_micros = self._turn_micros
+        for part in range(1, PARTS):
+            self._cluster.agenda.after(length * part // PARTS, self._look, part)
+
+    def _look(self, part: int) -> None:
+        terms, before = self._newest_terms(), self._terms
+        replaced = [group for group, term in terms.items() if term > before.get(group, term) + 1]
+        if replaced:
+            raise Violated(f"overload: leaders of groups {replaced} were replaced again and again, and all were there")
+        sends = self._cluster.checker.oracle.sends.values()
+        acknowledged = sum(send.answer is Answer.OK for send in sends)
+        if part > 1 and acknowledged == self._acknowledged:
+            raise Violated("overload: nothing is acknowledged any more")
+        self._terms, self._acknowledged = before or terms, acknowledged
+
+    def _newest_terms(self) -> dict[GroupId, Term]:
+        terms: dict[GroupId, Term] = {}
+        for assembly in self._cluster.assemblies:
+            for group_id, group in assembly.replicas.groups.items():
+                terms[group_id] = max(group.node.term, terms.get(group_id, Term(0)))
+        return terms

@@ -1,0 +1,192 @@
+"""The clients of a pair run that consume the topic: queue workers, and members of a consumer group.
+
+Until its task is stopped, each of them is slow, retries messages or lets leases expire. After that it completes
+every message at once, so that the topic is drained.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any
+
+from raftmq.client._net.convert import to_duration
+from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.queue_message import QueueMessage
+from raftmq.client.transactions import Transaction
+from raftmq.client.types import ConsumedRecord
+from raftmq.common import grpc_status
+from raftmq.errors import RaftmqError
+from raftmq.testing.sim.pairs.context import Context
+from raftmq.testing.sim.pairs.features import MESSAGE_LEASES, TRANSACTIONS
+from raftmq.testing.sim.pairs.journal import Completion, Delivery, Message, OwnLease, id_in
+from raftmq.testing.sim.pairs.plan import CONSUMER_GROUP_NAME, TOPIC
+from raftmq.testing.sim.pairs.producers import RESULT_KEY, Writer
+from raftmq.testing.sim.workload import Task
+from raftmq.testing.sim.world.client import SimChannel
+from raftmq.v1 import queue_pb2
+
+WAIT_MS = 300
+"""How long a worker waits for a message in one call."""
+RETRY_PAUSE_S = 0.05
+
+
+def message_of(record: ConsumedRecord | QueueMessage) -> Message:
+    return Message(id_in(record.headers), record.partition, record.offset, record.append_time_ms // 1000)
+
+
+class TokenWorker:
+    """A queue worker that makes single calls to random nodes, so that it knows the outcome of each attempt."""
+
+    def __init__(self, context: Context, task: Task, group: str) -> None:
+        self._context = context
+        self._task = task
+        self._group = group
+        self._tokens: dict[tuple[int, int], tuple[Message, bytes]] = {}
+        """The last message and token that the worker had at each partition and offset."""
+
+    async def run(self) -> None:
+        """Work until the process is killed."""
+        context = self._context
+        request = queue_pb2.ReceiveRequest(max_messages=4, max_wait=to_duration(WAIT_MS), fill=True)
+        while True:
+            asked, messages = context.now(), []
+            with context.tolerating_errors():
+                messages = (await self._call(SimChannel.queue.Receive, request, WAIT_MS)).messages
+            await asyncio.gather(*[self._handle(wire, asked) for wire in messages])
+            if not messages:
+                await asyncio.sleep(RETRY_PAUSE_S)
+
+    async def _handle(self, wire: queue_pb2.QueueMessage, asked: int) -> None:
+        context, rng = self._context, self._task.rng
+        headers = [(header.name, header.value) for header in wire.record.headers]
+        message = Message(id_in(headers), wire.partition, wire.offset, wire.append_time_ms // 1000)
+        delivery = Delivery(self._group, message, asked, context.now(), wire.attempt, wire.first_delivery_time_ms)
+        context.journal.deliveries.append(delivery)
+        earlier, old_token = self._tokens.get((wire.partition, wire.offset), (message, b""))
+        self._tokens[wire.partition, wire.offset] = message, wire.token
+        with context.tolerating_errors():
+            if earlier != message:
+                # The topic was recreated. Leave the new message waiting, where a token of the old topic could take it.
+                await self._retry(wire.token)
+                context.counts["acknowledgements with tokens of a deleted topic"] += 1
+                await self._acknowledge(earlier, old_token)
+            elif self._task.stopping():
+                await self._acknowledge(message, wire.token)
+            elif MESSAGE_LEASES in context.features and rng.random() < 0.4:
+                await self._lease_alone(delivery, wire.token)
+            elif (choice := rng.random()) < 0.15:
+                await self._retry(wire.token)
+            elif choice < 0.95:
+                await self._task.rest(rng.choice((0.0, 0.0, 0.1, 1.2)) * context.plan.lease_ms / 1000)
+                await self._acknowledge(message, wire.token)
+
+    async def _lease_alone(self, delivery: Delivery, token: bytes) -> None:
+        """Shorten or prolong the lease of one message, and then either acknowledge it or let the lease expire."""
+        context, rng = self._context, self._task.rng
+        lease_ms, asked = int(context.plan.lease_ms * rng.choice((0, 0.5, 3))), context.now()
+        request = queue_pb2.ExtendRequest(tokens=[token], lease=to_duration(lease_ms), alone=True)
+        await self._settle(SimChannel.queue.Extend, request)
+        context.counts["per-message leases set"] += 1
+        context.journal.leases.append(OwnLease(delivery, asked + 1000 * lease_ms))
+        if rng.random() < 0.5:
+            await self._task.rest(rng.random() * lease_ms / 2000)
+            await self._acknowledge(delivery.message, token)
+
+    async def _retry(self, token: bytes) -> None:
+        await self._settle(SimChannel.queue.Retry, queue_pb2.RetryRequest(tokens=[token], delay=to_duration(100)))
+
+    async def _acknowledge(self, message: Message, token: bytes) -> None:
+        context = self._context
+        completion = Completion(invoked=context.now(), group=self._group, message=message)
+        context.journal.completions.append(completion)
+        try:
+            await self._settle(SimChannel.queue.Ack, queue_pb2.AckRequest(tokens=[token]))
+        except RaftmqError as error:
+            completion.failed(context.now(), error)
+            raise
+        completion.succeeded(context.now())
+
+    async def _settle(self, method: Any, request: Any) -> None:
+        for failure in (await self._call(method, request)).failures:
+            raise grpc_status.from_message(failure.error)
+
+    async def _call(self, method: Any, request: Any, wait_ms: int = 0) -> Any:
+        request.topic, request.group = TOPIC, self._group
+        channel = self._task.rng.choice(self._context.cluster.channels())
+        return await channel.call(method, request, timeout_ms=wait_ms + self._context.timeout_ms)
+
+
+async def work_in_transactions(context: Context, task: Task, group: str) -> None:
+    """Acknowledge messages of a queue group in transactions that also write a result, until the task is stopped."""
+    writer = Writer(context, task)
+
+    async def body(message: QueueMessage, transaction: Transaction, number: int) -> None:
+        await transaction.ack(message)
+        await _complete(context, writer, group, message_of(message), transaction, number)
+
+    while not task.stopping():
+        with context.tolerating_errors():
+            asked = context.now()
+            async with task.client.queue(TOPIC, group, worker=task.name, prefetch=1, lease_ms=1_000) as worker:
+                while not task.stopping():
+                    if (message := await worker.get(WAIT_MS)) is None:
+                        continue
+                    first_ms = message.first_delivery_time_ms or 0
+                    context.journal.deliveries.append(
+                        Delivery(group, message_of(message), asked, context.now(), message.attempt, first_ms)
+                    )
+                    if message.key != RESULT_KEY:
+                        await writer.transaction(partial(body, message), commits=task.rng.random() < 0.7)
+                    message.settled()  # if it was not acknowledged, its lease expires
+                    await task.rest(context.plan.pause_ms / 1000)
+        await task.rest(RETRY_PAUSE_S)
+
+
+async def _complete(
+    context: Context, writer: Writer, group: str, message: Message, transaction: Transaction, number: int
+) -> None:
+    """Enter in the journal that a transaction completes `message`, and write its result."""
+    completion = Completion(invoked=context.now(), group=group, message=message, transaction=number)
+    context.journal.completions.append(completion)
+    await writer.send_result(transaction, number)
+
+
+class Member:
+    """A member of the consumer group. It commits record by record, so it never commits past a record that it was not
+    given."""
+
+    def __init__(self, context: Context, task: Task) -> None:
+        self._context = context
+        self._task = task
+        self._writer = Writer(context, task)
+
+    async def run(self) -> None:
+        """Read until the process is killed. After an error, and now and then without one, leave and join again."""
+        context, task = self._context, self._task
+        while True:
+            with context.tolerating_errors():
+                asked = context.now()
+                async with task.client.consumer(
+                    TOPIC, group=CONSUMER_GROUP_NAME, commit="manual", client_id=task.name, session_timeout_ms=1_500
+                ) as consumer:
+                    async for record in consumer:
+                        await self._handle(consumer, record, asked)
+                        if not task.stopping() and task.rng.random() < 0.05:
+                            break
+            await asyncio.sleep(RETRY_PAUSE_S)
+
+    async def _handle(self, consumer: GroupConsumer, record: ConsumedRecord, asked: int) -> None:
+        context, task, message = self._context, self._task, message_of(record)
+        context.journal.deliveries.append(Delivery(CONSUMER_GROUP_NAME, message, asked, context.now()))
+        await task.rest(task.rng.choice((0.0, 0.0, 0.3)) * context.plan.pause_ms / 1000)
+        may_transact = TRANSACTIONS in context.features and record.key != RESULT_KEY and not task.stopping()
+        if may_transact and task.rng.random() < 0.4:
+            body = partial(_complete, context, self._writer, CONSUMER_GROUP_NAME, message)
+            if await self._writer.transaction(body, commits=task.rng.random() < 0.7, consumer=consumer):
+                return
+        # The outcome of a failed commit stays unknown, because the next commit covers this record too.
+        completion = Completion(invoked=context.now(), group=CONSUMER_GROUP_NAME, message=message)
+        context.journal.completions.append(completion)
+        await consumer.commit(record)
+        completion.succeeded(context.now())

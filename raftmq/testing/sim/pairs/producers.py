@@ -1,0 +1,146 @@
+"""The clients of a pair run that write to the topic."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from raftmq.client.group_consumer import GroupConsumer
+from raftmq.client.producer import Producer
+from raftmq.client.transactions import Transaction
+from raftmq.client.types import RecordReceipt
+from raftmq.errors import FencedProducer, RaftmqError
+from raftmq.testing.history.history import Outcome
+from raftmq.testing.sim.pairs.context import Context
+from raftmq.testing.sim.pairs.features import SCHEDULES
+from raftmq.testing.sim.pairs.journal import Position, Request, Write
+from raftmq.testing.sim.pairs.plan import TOPIC
+from raftmq.testing.sim.workload import Task
+
+TRANSACTION_TIMEOUT_MS = 1_000
+BATCH_RECORDS_MAX = 4
+RESULT_KEY = b"result"
+"""The key of the records that consumers write in their transactions."""
+
+Body = Callable[[Transaction, int], Awaitable[None]]
+"""The work of a transaction. It is called with the transaction and its index in the journal."""
+
+
+class _Abort(Exception):
+    """Leaves a transaction's block in order to abort it."""
+
+
+class Writer:
+    """Writes records for one client, and enters each in the journal."""
+
+    def __init__(self, context: Context, task: Task) -> None:
+        self._context = context
+        self._task = task
+        self._generation = 0
+        """Part of the transactional id, since a client that was fenced cannot use its id again."""
+
+    async def produce(self) -> None:
+        """Send small batches until the task is stopped."""
+        task = self._task
+        while not task.stopping():
+            with self._context.tolerating_errors():
+                async with self.producer() as producer:
+                    while not task.stopping():
+                        writes = [self._draw() for _ in range(task.rng.randint(1, BATCH_RECORDS_MAX))]
+                        await asyncio.wait([await self.send(producer, write) for write in writes])
+                        await self._pause()
+            await self._pause()
+
+    async def transact(self) -> None:
+        """Run transactions of a few records until the task is stopped, and abort some of them."""
+        rng = self._task.rng
+
+        async def body(transaction: Transaction, number: int) -> None:
+            writes = [self._draw(number) for _ in range(rng.randint(2, BATCH_RECORDS_MAX))]
+            await asyncio.wait([await self.send(transaction, write) for write in writes])
+
+        while not self._task.stopping():
+            await self.transaction(body, commits=rng.random() < 0.7)
+            await self._pause()
+
+    async def abort_into(self, partition: int, count: int) -> None:
+        """Write `count` records to a partition in a transaction, and abort it."""
+
+        async def body(transaction: Transaction, number: int) -> None:
+            await asyncio.wait([await self.send(transaction, self._draw(number), partition) for _ in range(count)])
+
+        await self.transaction(body, commits=False)
+
+    async def write_until_accepted(self, partition: int, key: bytes, *, is_tombstone: bool = False) -> None:
+        """Write new records to a partition until one is acknowledged."""
+        context = self._context
+        while True:
+            write = context.journal.write(context.now(), key, is_tombstone=is_tombstone)
+            with context.tolerating_errors():
+                async with self.producer() as producer:
+                    await asyncio.wait([await self.send(producer, write, partition)])
+            if write.outcome is Outcome.OK:
+                return
+            await asyncio.sleep(0.1)
+
+    def producer(self) -> Producer:
+        timeout_ms = self._context.timeout_ms
+        return self._task.client.producer(TOPIC, delivery_timeout_ms=3 * timeout_ms, request_timeout_ms=timeout_ms)
+
+    async def send(
+        self, sender: Producer | Transaction, write: Write, partition: int | None = None
+    ) -> asyncio.Future[RecordReceipt]:
+        """Hand `write` to a producer or a transaction. The journal has the outcome when the returned future is done."""
+        rng = self._task.rng
+        is_scheduled = SCHEDULES in self._context.features and rng.random() < 0.3
+        delay_ms = rng.choice((50, 300, 1_000)) if is_scheduled else 0
+        enqueue = sender.enqueue if isinstance(sender, Producer) else partial(sender.send, TOPIC)
+        receipt = await enqueue(write.value, write.key, partition, write.headers, deliver_after_ms=delay_ms)
+        receipt.add_done_callback(partial(self._answered, write))
+        return receipt
+
+    def _answered(self, write: Write, future: asyncio.Future[RecordReceipt]) -> None:
+        if future.cancelled():
+            return
+        error = future.exception()
+        if isinstance(error, RaftmqError):
+            write.failed(self._context.now(), error)
+        else:
+            write.succeeded(self._context.now())
+            receipt = future.result()
+            write.receipt = Position(receipt.batch.topic_id, receipt.partition, receipt.offset)
+
+    async def transaction(self, body: Body, *, commits: bool, consumer: GroupConsumer | None = None) -> bool:
+        """Run `body` in a transaction, and enter the outcome in the journal. Returns whether the transaction began."""
+        context, has_begun = self._context, False
+        request, number = Request(invoked=context.now()), len(context.journal.transactions)
+        context.journal.transactions.append(request)
+        name = f"{self._task.name}-{self._generation}"
+        try:
+            async with self._task.client.transaction(name, consumer, timeout_ms=TRANSACTION_TIMEOUT_MS) as transaction:
+                has_begun = True
+                await body(transaction, number)
+                if not commits:
+                    raise _Abort
+        except _Abort:
+            request.outcome = Outcome.FAIL
+        except RaftmqError as error:
+            request.failed(context.now(), error)
+            self._generation += isinstance(error, FencedProducer)
+        else:
+            request.succeeded(context.now())
+        return has_begun
+
+    async def send_result(self, transaction: Transaction, number: int) -> None:
+        """Add a record to a transaction that completes a message. It shows later whether the transaction committed."""
+        write = self._context.journal.write(self._context.now(), RESULT_KEY, transaction=number)
+        await self.send(transaction, write)
+
+    def _draw(self, transaction: int | None = None) -> Write:
+        context, rng = self._context, self._task.rng
+        key, is_tombstone = b"key %d" % rng.randrange(context.plan.keys), context.compacts and rng.random() < 0.3
+        return context.journal.write(context.now(), key, is_tombstone=is_tombstone, transaction=transaction)
+
+    async def _pause(self) -> None:
+        await self._task.rest(self._task.rng.expovariate(1.0) * self._context.plan.pause_ms / 1000)

@@ -1,0 +1,44 @@
+"""Builds a simulated cluster from a backup, with the code of ``raftmq restore``."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from raftmq.common.ids import LogIndex, NodeId
+from raftmq.node.backup.contents import open_backup
+from raftmq.node.backup.restoring import fill, plan_restore
+from raftmq.node.storage.memory import MemoryStore
+from raftmq.testing.sim.plan import Plan
+from raftmq.testing.sim.world.cluster import SimCluster
+from raftmq.testing.sim.world.network import NetworkConditions
+from raftmq.testing.sim.world.process import WALL_START_MS
+
+
+def restored_cluster(original: SimCluster, directory: Path, nodes: int) -> SimCluster:
+    """Return a cluster of `nodes` whose disks hold the backup in `directory`. It is not started yet.
+
+    It has no faults. Its clocks continue from those of `original`, and its histories from the entries that the
+    original had trimmed. The invariants on replicas are switched off, because they expect to see a log from its start.
+    """
+    old = original.plan
+    plan = Plan(old.seed, nodes, min(nodes, old.replication_factor), old.heartbeat_ms, old.election_ms)
+    plan.conditions, plan.pairs = NetworkConditions(latency=(100, 1_500)), old.pairs
+    cluster = SimCluster(plan)
+    cluster.checker.mute()
+    cluster.run(original.agenda.now)
+    backup = open_backup(directory)
+    # The random id of a backup determines the ids of the new disks, and a seed must always give the same run.
+    backup = replace(backup, manifest=replace(backup.manifest, backup_id=f"{old.seed:032x}"))
+    began = datetime.fromtimestamp((WALL_START_MS + cluster.agenda.now // 1000) // 1000, UTC)
+    restore = plan_restore(backup, cluster.config, f"{began:%Y%m%dT%H%M%S}Z-sim")
+    for number, node in cluster.nodes.items():
+        store = MemoryStore(node=NodeId(number), store_id=restore.disks[NodeId(number)].store)
+        fill(store, backup, restore, NodeId(number))
+        for row in store.replicas():
+            trimmed = LogIndex(row.raft_start - 1)
+            cluster.checker.histories.of(row.group).note(trimmed, original.checker.histories.of(row.group).entry)
+        store.close()
+        node.store = store.reopen()
+    return cluster

@@ -1,0 +1,446 @@
+"""What one seed means: a cluster, its clients, its weather, and a schedule of faults. Swarm style: each seed draws
+which kinds of faults it has and how often, so that rare combinations come up too. One seed in sixteen is *long*: more
+clients, more partitions, more faults, three times the time; the others are short, so that there are many of them.
+
+A plan is data. The faults are drawn ahead of the run, with whatever they need at random, so that a run with some of
+them left out is still the same run otherwise: that is what makes shrinking work.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from random import Random
+
+from raftmq.client.types import Acks
+from raftmq.common.frozen import frozen
+from raftmq.node.assembly import NodeCore
+from raftmq.node.controller.truncation import HELD_BYTES_MAX, LOG_BYTES_MAX
+from raftmq.testing.sim import queueing
+from raftmq.testing.sim.compacting import CompactionPlan, draw_compaction
+from raftmq.testing.sim.group_plan import GroupPlan, draw_group
+from raftmq.testing.sim.oracle import Partition
+from raftmq.testing.sim.pairs.features import TRANSACTIONS
+from raftmq.testing.sim.pairs.plan import PairPlan, draw_pairs
+from raftmq.testing.sim.queueing import LETTERS, QueuePlan, WorkerFault, draw_worker_faults
+from raftmq.testing.sim.retaining import DepthPlan, RetentionPlan, draw_depth, draw_group_limit, draw_retention
+from raftmq.testing.sim.stub_clients import StubClientPlan
+from raftmq.testing.sim.transaction_plan import TransactionPlan, draw_transactions
+from raftmq.testing.sim.workload import ProducerPlan
+from raftmq.testing.sim.world.network import NetworkConditions
+
+KINDS = (
+    "kill", "kill_many", "power", "power_many", "crash_loop", "pause", "pause_many", "isolate", "halves", "one_way",
+    "one_link", "bridge", "ring", "flapping", "cut_client", "slow_disk", "hung_disk", "stalled_write", "failed_write",
+    "failed_sync", "lost_tail", "trap", "clock_rate", "wall_jump", "transfer", "slow_network", "lossy_calls",
+    "deposed", "torn_write", "corrupt_log", "corrupt_read", "slow_reads", "clock_jump", "orphaned_install",
+    "rotten_log", "old_copy", "starved", "overloaded", "orphaned_end", "late_ends",
+)  # fmt: skip
+"""Every kind of fault; see ``faults``."""
+
+DRAWN_APART = ("rotten_log", "old_copy", "starved", "overloaded", "orphaned_end", "late_ends")
+"""Kinds that a seed has or has not, whatever else it draws."""
+
+LONG_SHARE = 1 / 16
+"""Of all seeds."""
+
+OVERLOADED = 0.03
+"""Of all seeds: those where all machines are busy with something else for the whole time."""
+
+SHARED = 0.15
+"""Of the seeds with a consumer group: those where it shares its topic with a queue group."""
+
+MEMBER_KINDS = ("move", "drain", "cancel", "wipe", "join", "leave", "balance")
+"""What operators do meanwhile; see ``members``."""
+
+
+@frozen
+class Step:
+    """One fault: when, what, for how long (microseconds), and three numbers for whatever it has to choose."""
+
+    at: int
+    kind: str
+    length: int
+    picks: tuple[int, int, int]
+
+    def __str__(self) -> str:
+        return f"{self.at / 1e6:.3f} s: {self.kind} for {self.length / 1e6:.3f} s, picks {self.picks}"
+
+
+@dataclass(slots=True)
+class Plan:
+    """Everything that a seed decides ahead of the run. Times in microseconds unless named otherwise."""
+
+    seed: int
+    nodes: int
+    replication_factor: int
+    heartbeat_ms: int
+    election_ms: int
+    topics: dict[str, int] = field(default_factory=dict)
+    """Partitions by name, of the topics that live through the run."""
+    tail_bytes: int = 1 << 20
+    safety: int = 0
+    """How long clients and faults are at work, from when the topics exist."""
+    conditions: NetworkConditions = field(default_factory=NetworkConditions)
+    sync: tuple[int, int] = (300, 3_000)
+    through_codec: bool = False
+    """Frames are written to bytes and read again, as on a wire."""
+    producers: list[ProducerPlan] = field(default_factory=list)
+    thin: list[StubClientPlan] = field(default_factory=list)
+    named: list[StubClientPlan] = field(default_factory=list)
+    """Thin clients that send under message ids."""
+    published: list[StubClientPlan] = field(default_factory=list)
+    """Clients that send to an exchange."""
+    queues: list[QueuePlan] = field(default_factory=list)
+    """Queue groups, and those who work for them."""
+    worker_faults: list[WorkerFault] = field(default_factory=list)
+    """What befalls these."""
+    consumers: int = 2
+    churn: bool = False
+    min_in_sync: int = 0
+    """Of the topics; 0: the majority."""
+    clock_rates: tuple[int, ...] = ()
+    """How fast each node's clock runs, in thousandths; no two quartz crystals are the same."""
+    reader_pause_ms: float = 0.0
+    """How long consumers take for a record, on average."""
+    steps: list[Step] = field(default_factory=list)
+    retention: RetentionPlan = field(default_factory=RetentionPlan)
+    group: GroupPlan | None = None
+    depth: DepthPlan | None = None
+    transactions: TransactionPlan | None = None
+    compaction: CompactionPlan | None = None
+    metadata_log_bytes: int = LOG_BYTES_MAX
+    """The size at which the metadata log is truncated."""
+    metadata_held_bytes: int = HELD_BYTES_MAX
+    """How much of the metadata log is kept for a node that is behind."""
+    pairs: PairPlan | None = None
+
+    @property
+    def partitions(self) -> list[Partition]:
+        return [Partition(topic, number) for topic, count in sorted(self.topics.items()) for number in range(count)]
+
+    def tune(self, assembly: NodeCore) -> None:
+        """Have a node that is about to start behave so."""
+        truncation = assembly.controller.truncation
+        truncation.log_bytes_max, truncation.held_bytes_max = self.metadata_log_bytes, self.metadata_held_bytes
+        self.retention.tune(assembly)
+        if self.group is not None:
+            self.group.tune(assembly)
+        if self.transactions is not None:
+            self.transactions.tune(assembly)
+        if self.compaction is not None:
+            self.compaction.tune(assembly)
+        if self.pairs is not None:
+            self.pairs.tune(assembly)
+        if LETTERS in self.topics:
+            assembly.dead_letters.interval_s = self.election_ms / 2000
+            assembly.dead_letters.limit_ms = self.election_ms // 2
+
+
+def draw(seed: int) -> Plan:
+    """The plan of a seed: the same for ever, in this version."""
+    rng = Random(f"plan {seed}")
+    is_long = rng.random() < LONG_SHARE
+    nodes = rng.choices((3, 5, 4, 1), weights=(14, 3, 2, 1) if is_long else (40, 2, 1, 1))[0]
+    operators = Random(f"operators {seed}")
+    has_operators = operators.random() < (0.3 if is_long else 0.1)
+    grows = operators.random() < 0.4  # a node joins; before it there may be as few as a topic has replicas
+    if has_operators:
+        nodes = max(nodes, 3 if grows else 4)
+    conditions = _weather(rng)
+    heartbeat = rng.choice((20, 50, 100) if conditions.latency[1] < 20_000 else (50, 100))
+    election = heartbeat * rng.choice((10, 10, 10, 15))
+    partitions = (1, 2, 3) if is_long else (1, 1, 2)
+    topics = {
+        f"t{number}": rng.choice(partitions) for number in range(rng.choice((1, 1, 2) if is_long else (1, 1, 1, 2)))
+    }
+    plan = Plan(
+        seed=seed,
+        nodes=nodes,
+        topics=topics,
+        replication_factor=min(nodes, rng.choice((3, 3, 3, 5, 2))),
+        heartbeat_ms=heartbeat,
+        election_ms=election,
+        tail_bytes=rng.choice((0, 1 << 20, 1 << 20)),
+        safety=int((rng.uniform(2, 4) if is_long else rng.uniform(0.9, 2.0)) * election * 1000),
+        conditions=conditions,
+        sync=rng.choice(((300, 3_000), (50, 500), (2_000, 30_000))),
+        through_codec=rng.random() < 0.15,
+        consumers=rng.randint(1, 2),
+        churn=rng.random() < (0.4 if is_long else 0.2),
+    )
+    plan.thin = [_thin(rng, topics, election) for _ in range(rng.randint(0, 2 if is_long else 1))]
+    plan.min_in_sync = rng.choice((0, 0, 0, plan.replication_factor))
+    plan.producers = [_producer(rng, topics, election) for _ in range(rng.randint(1, 3 if is_long else 2))]
+    plan.clock_rates = tuple(rng.randint(900, 1100) for _ in range(nodes)) if rng.random() < 0.5 else (1000,) * nodes
+    plan.reader_pause_ms = rng.choice((0.0, 0.0, 5.0, 60.0))
+    plan.steps = _steps(rng, plan, (3, 8, 14, 20) if is_long else (2, 4, 7, 11))
+    if has_operators:
+        plan.safety = max(plan.safety, 4_000_000 if is_long else 1_000_000)
+        plan.steps = _with_operators(operators, plan, (2, 5, 10) if is_long else (1, 2, 3), grows)
+    _add_senders(plan, election, 2 if is_long else 1)
+    rng = Random(f"retention {seed}")  # of its own, too
+    plan.retention = draw_retention(rng, election)
+    if plan.retention.forgets:
+        plan.steps += _absences(rng, plan)
+    if nodes >= 3 and rng.random() < 0.07:
+        _outlive(rng, plan)
+    _add_rare_faults(plan, election)
+    plan.group = draw_group(Random(f"group {seed}"), plan)
+    rng = Random(f"queues {seed}")  # of its own, too
+    if rng.random() < queueing.SHARE and plan.group is None:
+        _work_on_queues(rng, plan)
+        _show_faces(Random(f"faces {seed}"), plan)
+        _limit_queues(seed, plan)
+        _leave_alone(Random(f"idle {seed}"), plan)  # of its own, too
+        plan.worker_faults = draw_worker_faults(Random(f"workers {seed}"), plan.queues, plan.safety)
+    if nodes >= 3 and not plan.queues and plan.group is None and Random(f"overload {seed}").random() < OVERLOADED:
+        _overload(Random(f"overloaded {seed}"), plan)
+    elif not plan.queues and plan.group is None:
+        _add_transactions_and_keys(plan)
+    rng = Random(f"together {seed}")  # of its own, too
+    if plan.group is not None and rng.random() < SHARED:
+        _share_topic(rng, plan)
+    _truncate_metadata(Random(f"metadata {seed}"), plan)
+    plan.steps.sort(key=lambda step: step.at)
+    return plan
+
+
+def _truncate_metadata(rng: Random, plan: Plan) -> None:
+    """Most seeds truncate the metadata log every few entries, so that a node that was down needs a snapshot."""
+    plan.metadata_log_bytes = rng.choice((150, 150, 150, 600, LOG_BYTES_MAX))
+    plan.metadata_held_bytes = rng.choice((0, 0, HELD_BYTES_MAX))
+
+
+def _add_senders(plan: Plan, election: int, most: int) -> None:
+    """Who names its batches, and who publishes to exchanges. Each draws for itself, so that the rest of the plan stays
+    as it was."""
+    rng = Random(f"ids {plan.seed}")
+    if rng.random() < 0.25:
+        plan.named = [_thin(rng, plan.topics, election) for _ in range(rng.randint(1, most))]
+    rng = Random(f"exchanges {plan.seed}")
+    if rng.random() < 0.2:
+        plan.published = [_thin(rng, plan.topics, election) for _ in range(rng.randint(1, most))]
+
+
+def _add_transactions_and_keys(plan: Plan) -> None:
+    """Draw transactions and a compacted topic, or else the pair workload. Each has a random stream of its own."""
+    rng = Random(f"transactions {plan.seed}")
+    plan.transactions = draw_transactions(rng, plan)
+    if plan.transactions is not None:
+        plan.steps += _troubled_ends(rng, plan)
+    plan.compaction = draw_compaction(Random(f"compaction {plan.seed}"), plan)
+    if plan.transactions is None and plan.compaction is None:
+        rng = Random(f"pairs {plan.seed}")
+        plan.pairs = draw_pairs(rng, plan)
+        if plan.pairs is not None and TRANSACTIONS in plan.pairs.features:
+            plan.steps += _troubled_ends(rng, plan)
+
+
+def _add_rare_faults(plan: Plan, election: int) -> None:
+    """Each drawn for itself, so that the rest of the plan stays as it was."""
+    _lose_one_disk(Random(f"rot {plan.seed}"), plan, "rotten_log", (plan.safety, election * 1000))
+    _lose_one_disk(Random(f"old copy {plan.seed}"), plan, "old_copy", (plan.safety // 2, 2 * election * 1000))
+    rng = Random(f"starved {plan.seed}")
+    if rng.random() < 0.1:
+        plan.steps.append(Step(rng.randrange(plan.safety // 2), "starved", plan.safety, _picks(rng)))
+
+
+def _overload(rng: Random, plan: Plan) -> None:
+    """Nothing else happens to the nodes, so that whoever leads can be expected to go on."""
+    plan.min_in_sync, plan.safety = 0, 40 * plan.election_ms * 1000
+    plan.steps = [Step(plan.election_ms * 1000, "overloaded", plan.safety, _picks(rng))]
+    plan.conditions = NetworkConditions(latency=plan.conditions.latency)
+    slow = 10 * plan.election_ms
+    plan.producers = [
+        replace(producer, acks=Acks.QUORUM, idempotent=True, pause_ms=300.0, delivery_ms=3 * slow, request_ms=slow)
+        for producer in plan.producers[:1]
+    ]
+
+
+def _lose_one_disk(rng: Random, plan: Plan, kind: str, latest: tuple[int, int]) -> None:
+    """In some seeds where nothing else takes a disk: `kind`, at the `latest` moment and for the longest time."""
+    if plan.replication_factor >= 3 and rng.random() < 0.07 and all(step.kind != "wipe" for step in plan.steps):
+        plan.steps.append(Step(rng.randrange(latest[0]), kind, rng.randrange(latest[1]), _picks(rng)))
+
+
+def _work_on_queues(rng: Random, plan: Plan) -> None:
+    """Workers take the place of most of the other clients, so that the seed is no longer than others are."""
+    plan.queues = queueing.draw_queues(rng, sorted(plan.topics), plan.election_ms)
+    topic = plan.queues[0].topic
+    plan.producers = [
+        replace(producer, topic=topic, partitions=plan.topics[topic], pause_ms=rng.choice((30.0, 80.0)), burst=4)
+        for producer in plan.producers[:1]
+    ]
+    plan.thin, plan.named, plan.published = [], [], []
+    plan.consumers, plan.churn = 1, False
+    lease = max(queue.settings.lease_ms for queue in plan.queues)
+    plan.safety = max(plan.safety, min(6 * lease, 2_000) * 1000)
+    if any(step.kind == "wall_jump" for step in plan.steps):
+        plan.queues = [replace(queue, special=0.0) for queue in plan.queues]  # a time that never comes ends nothing
+    if any(queue.settings.retention != "log" for queue in plan.queues):
+        plan.retention = replace(plan.retention, size_bytes=0, age_ms=0, trim_ms=plan.election_ms // 5)
+
+
+def _share_topic(rng: Random, plan: Plan) -> None:
+    """Workers beside the members of the group, on a topic that forgets what both are done with, and nothing else."""
+    queue = queueing.draw_queues(rng, sorted(plan.topics), plan.election_ms)[0]
+    plan.queues = [replace(queue, settings=replace(queue.settings, retention="all_groups"), special=0.0)]
+    plan.worker_faults = draw_worker_faults(rng, plan.queues, plan.safety)
+
+
+def _show_faces(rng: Random, plan: Plan) -> None:
+    """What some queues have beside the rest; drawn apart, so that the rest stays as it was."""
+    plan.queues = queueing.draw_faces(rng, plan.queues)
+    if any(queue.settings.dead_letter_topic for queue in plan.queues):
+        plan.topics[LETTERS] = rng.choice((1, 1, 2))
+    plan.depth = draw_depth(rng, plan.queues[0].topic)
+    if plan.depth is not None:
+        # Who may only acknowledge with a result cannot make room in a partition that is full.
+        plan.queues = [
+            replace(queue, results=replace(queue.results, share=min(0.5, queue.results.share))) for queue in plan.queues
+        ]
+    if any(queue.results.share for queue in plan.queues):
+        # What comes of messages is as much again.
+        plan.producers = [replace(producer, pause_ms=2 * producer.pause_ms) for producer in plan.producers]
+
+
+def _limit_queues(seed: int, plan: Plan) -> None:
+    """What groups may have before them, and what they lose; each drawn by a generator of its own."""
+    limited = draw_group_limit(Random(f"group limit {seed}"), plan.queues[0].settings)
+    plan.queues[0] = replace(plan.queues[0], settings=limited)
+    losses = Random(f"losses {seed}")
+    plan.queues = [queueing.draw_losses(losses, queue, plan.election_ms) for queue in plan.queues]
+    leases = Random(f"leases {seed}")
+    plan.queues = [queueing.draw_leases(leases, queue) for queue in plan.queues]
+
+
+def _leave_alone(rng: Random, plan: Plan) -> None:
+    """In a quarter of these seeds the groups have no workers at first, and their topic has limits."""
+    if rng.random() >= 0.25:
+        return
+    schedules = all(step.kind != "wall_jump" for step in plan.steps)
+    plan.queues = queueing.leave_alone(rng, plan.queues, plan.safety // 1000, schedules=schedules)
+    if all(queue.settings.retention == "log" for queue in plan.queues):
+        plan.retention = replace(plan.retention, size_bytes=rng.choice((1, 500)), trim_ms=plan.election_ms // 5)
+
+
+def _outlive(rng: Random, plan: Plan) -> None:
+    """Little is kept, for a short time; a node is away meanwhile, and the leader goes while a snapshot is fetched."""
+    election = plan.election_ms * 1000
+    plan.retention = RetentionPlan(
+        size_bytes=rng.choice((200, 400)),
+        trim_ms=plan.election_ms // 10,
+        part_bytes=rng.choice((1, 200)),
+        bytes_per_s=rng.choice((2_000, 10_000)),
+    )
+    plan.producers = [replace(producer, pause_ms=20.0) for producer in plan.producers]
+    plan.min_in_sync = 0
+    away = Step(
+        rng.randrange(election // 2),
+        rng.choice(("isolate", "kill", "power")),
+        int(rng.uniform(1.5, 2.5) * election),
+        _picks(rng),
+    )
+    back = away.at + away.length
+    plan.safety = max(plan.safety, back + 2 * election + 1_000_000)
+    orphaned = [
+        Step(back + part * 250_000, "orphaned_install", rng.randrange(election), _picks(rng)) for part in range(4)
+    ]
+    others = [step for step in plan.steps if step.at > back or step.kind in MEMBER_KINDS]
+    plan.steps = [*others, away, *orphaned]
+
+
+def _picks(rng: Random) -> tuple[int, int, int]:
+    return rng.randrange(1 << 16), rng.randrange(1 << 16), rng.randrange(1 << 16)
+
+
+def _absences(rng: Random, plan: Plan) -> list[Step]:
+    """Nodes that are away, one way or another, until the others may have forgotten what they lack."""
+    return [
+        Step(
+            rng.randrange(plan.safety),
+            rng.choice(("isolate", "kill", "power", "pause")),
+            int(plan.election_ms * 1000 * rng.uniform(1, 4)),
+            _picks(rng),
+        )
+        for _ in range(rng.randint(0, 6))
+    ]
+
+
+def _troubled_ends(rng: Random, plan: Plan) -> list[Step]:
+    """Coordinators that are lost just when they have decided, and ends that come again."""
+    lengths = [int(plan.election_ms * 1000 * rng.uniform(0, 1)) for _ in range(rng.choice((0, 2, 4)))]
+    steps = [Step(rng.randrange(plan.safety), "orphaned_end", length, _picks(rng)) for length in lengths]
+    if rng.random() < 0.7:
+        steps.append(Step(rng.randrange(plan.safety // 4), "late_ends", rng.choice((50_000, 200_000)), _picks(rng)))
+    return steps
+
+
+def _weather(rng: Random) -> NetworkConditions:
+    latency = rng.choice(((100, 1_500), (50, 300), (500, 20_000), (2_000, 8_000)))
+    conditions = NetworkConditions(latency=latency, call_loss=rng.choice((0.0, 0.0, 0.02, 0.1)))
+    if rng.random() < 0.25:
+        conditions.lost = rng.choice((0.0, 0.01, 0.1))
+        conditions.doubled = rng.choice((0.0, 0.05, 0.2))
+        conditions.overtaken = rng.choice((0.0, 0.05, 0.3))
+        conditions.stale = rng.choice((0.0, 0.02, 0.1))
+    return conditions
+
+
+def _producer(rng: Random, topics: dict[str, int], election_ms: int) -> ProducerPlan:
+    acks = rng.choices((Acks.ALL, Acks.QUORUM, Acks.LEADER), weights=(6, 5, 1))[0]
+    idempotent = acks is not Acks.LEADER and rng.random() < 0.8
+    topic = rng.choice(sorted(topics))
+    return ProducerPlan(
+        topic=topic,
+        partitions=topics[topic],
+        acks=acks,
+        idempotent=idempotent,
+        in_flight=rng.choice((1, 3, 8)) if idempotent else 1,
+        pause_ms=rng.choice((20.0, 80.0, 300.0)),
+        burst=rng.choice((1, 3, 6)),
+        delivery_ms=election_ms * rng.choice((3, 10)),
+        request_ms=election_ms * rng.choice((1, 3)),
+    )
+
+
+def _thin(rng: Random, topics: dict[str, int], election_ms: int) -> StubClientPlan:
+    topic = rng.choice(sorted(topics))
+    return StubClientPlan(
+        topic=topic,
+        partitions=topics[topic],
+        acks=rng.choice((Acks.ALL, Acks.QUORUM)),
+        pause_ms=rng.choice((10.0, 50.0)),
+        timeout_ms=int(election_ms * rng.choice((0.5, 2))),
+    )
+
+
+def _with_operators(rng: Random, plan: Plan, counts: tuple[int, ...], grows: bool) -> list[Step]:
+    """The plan's steps, and those of operators. A disk that is lost is as much as a group can bear."""
+    kinds = [kind for kind in MEMBER_KINDS if kind not in ("join", "balance") and rng.random() < 0.6] or ["move"]
+    too_much = ("lost_tail", "corrupt_log") if "wipe" in kinds else ()
+    steps = [step for step in plan.steps if step.kind not in too_much]
+    if grows:
+        steps.append(Step(rng.randrange(plan.safety // 2), "join", 0, _picks(rng)))
+    for _ in range(rng.choice(counts)):
+        length = int(plan.election_ms * 1000 * rng.uniform(0.1, 3.0))
+        picks = _picks(rng)
+        steps.append(Step(rng.randrange(plan.safety), rng.choice(kinds), length, picks))
+    rng = Random(f"balances {plan.seed}")  # of its own, so that what was drawn above stays as it was
+    return [
+        *steps,
+        *(Step(rng.randrange(plan.safety), "balance", 0, _picks(rng)) for _ in range(rng.choice((0, 1, 3)))),
+    ]
+
+
+def _steps(rng: Random, plan: Plan, counts: tuple[int, ...]) -> list[Step]:
+    kinds = [kind for kind in KINDS if kind not in DRAWN_APART and rng.random() < rng.choice((0.1, 0.3, 0.6))]
+    if not kinds:
+        return []
+    steps = []
+    for _ in range(rng.choice(counts)):
+        kind = rng.choice(kinds)
+        length = int(plan.election_ms * 1000 * rng.choice((0.05, 0.5, 1.0, 1.5, 3.0)) * rng.uniform(0.5, 1.5))
+        picks = _picks(rng)
+        steps.append(Step(rng.randrange(plan.safety), kind, length, picks))
+    return steps

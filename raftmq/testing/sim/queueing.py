@@ -1,0 +1,524 @@
+"""Topics as queues: what a seed decides about the groups of a topic, what their workers do, and what operators do to
+them meanwhile. Who the workers are, and what becomes of them, is in ``queue_workers``.
+
+A worker is a program of the real client: most messages it acknowledges, some it retries, releases, parks, extends,
+contradicts itself about, sleeps too long over, or forgets. Everything that it was given and said is written down, in
+the words of ``testing.history.history``, so that a simulated history and a real one are judged by the same checks."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import field, replace
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Any
+
+from raftmq.client.queue import QueueWorker
+from raftmq.client.queue_admin import QueueSettings
+from raftmq.client.queue_message import QueueMessage
+from raftmq.client.types import ConsumedRecord
+from raftmq.common.frozen import frozen
+from raftmq.errors import Outcome as Applied
+from raftmq.errors import RaftmqError
+from raftmq.node.broker.queues.receive import unpack_token
+from raftmq.testing.history.history import FOREIGN, Delivery, Outcome, Queue, Settlement
+from raftmq.testing.sim.ack_and_publish import ResultPlan, ResultPublisher, draw_results, is_result, settlement
+from raftmq.testing.sim.oracle import Partition, named
+from raftmq.testing.sim.workload import Task, until_done
+
+SHARE = 0.22
+"""Of all seeds: those with queues."""
+WORDS = (
+    ("ack", 52), ("retry", 12), ("release", 6), ("park", 4), ("extend", 6), ("late", 5), ("contradict", 5),
+    ("forget", 4), ("longer", 3), ("shorter", 3),
+)  # fmt: skip
+"""What a worker does with a message, and how often of a hundred times."""
+OWN_WORDS = (*WORDS, ("longer", 9), ("shorter", 22))
+"""The same, in groups that are about leases of single messages."""
+TENDING = ("redrive", "redrive", "pause", "seek", "resume", "cancel", "peek")
+"""What operators do."""
+TIMEOUT_MS = 4_000
+LETTERS = "letters"
+"""The topic of dead letters, in seeds that have one."""
+DEAD = "dead"
+"""The exchange that leads there, in some of them."""
+HONEST_HANDS = 32
+"""Of a worker, when the run is over: what is left is done in few steps."""
+OWN_AT_LAST = 12
+"""Messages to which a worker still gives leases of their own then: most runs are over before it has had many."""
+TOGETHER_AT_LAST = 8
+"""Messages that are acknowledged at once then."""
+
+
+@frozen
+class QueuePlan:
+    """One group of one topic. Times in milliseconds."""
+
+    topic: str
+    group: str
+    settings: QueueSettings
+    workers: int
+    prefetch: int
+    hands: int
+    """Messages that a worker works on at a time."""
+    work_ms: float
+    """What a message takes, on average."""
+    session_ms: int
+    """How long a worker works until it starts anew."""
+    patience_ms: int
+    """How long a settlement is tried."""
+    tending: tuple[str, ...]
+    """What operators do to this group."""
+    keys: int
+    """Different keys of the topic's records; 0: they have none."""
+    special: float
+    """How many of the topic's records have a priority, a time before which or after which they are not wanted."""
+    results: ResultPlan = field(default_factory=ResultPlan)
+    idle_ms: int = 0
+    """How long the group has no workers at first."""
+    ahead_ms: int = 400
+    """How far ahead records are scheduled, at most."""
+    own_leases: bool = False
+    """Its workers often give a message a lease of its own."""
+    key_run_max: int = 1
+    runs: bool = False
+    """Workers give their messages to `QueueWorker.run`, which acknowledges most of them."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.topic}/{self.group}"
+
+
+def draw_queues(rng: Random, topics: Sequence[str], election_ms: int) -> list[QueuePlan]:
+    """One group or two of one topic."""
+    topic = rng.choice(topics)
+    keys, special = rng.choice((0, 2, 6)), rng.choice((0.0, 0.0, 0.3))
+    return [_draw(rng, topic, f"q{number}", election_ms, keys, special) for number in range(rng.choice((1, 1, 2)))]
+
+
+def _draw(rng: Random, topic: str, group: str, election_ms: int, keys: int, special: float) -> QueuePlan:
+    lease_ms = max(100, int(election_ms * rng.choice((0.1, 0.3, 0.6))))
+    breaker = rng.random() < 0.15
+    settings = QueueSettings(
+        start="latest" if rng.random() < 0.1 else "earliest",
+        ordered_by_key=keys > 0 and rng.random() < 0.6,
+        lease_ms=lease_ms,
+        attempts_max=rng.choice((1, 2, 3, 8)),
+        backoff_first_ms=rng.choice((1, 20, 100)),
+        backoff_max_ms=rng.choice((100, 400)),
+        backoff_jitter_percent=rng.choice((0, 20)),
+        at_end="drop" if rng.random() < 0.25 else "park",
+        drain_per_s=rng.choice((0, 0, 0, 100, 400)),
+        fair_by=rng.choice(("", "", "key", "header:tenant")),
+        retention=rng.choices(("log", "delete_on_ack", "all_groups"), weights=(6, 2, 2))[0],
+        processed_keys_max=rng.choice((2, 10_000)),
+        breaker_failures=3 if breaker else 0,
+        breaker_pause_ms=max(20, election_ms // 4),
+        expiry_is_failure=rng.random() < 0.7,
+        redrives_max=rng.choice((1, 10)),
+    )
+    return QueuePlan(
+        topic=topic,
+        group=group,
+        settings=settings,
+        workers=rng.randint(1, 3),
+        prefetch=rng.choice((1, 3, 8)),
+        hands=rng.choice((1, 1, 3)),
+        work_ms=rng.choice((2.0, 10.0, 30.0)),
+        session_ms=int(election_ms * rng.choice((0.7, 2.0))) + 100,
+        patience_ms=int(election_ms * rng.choice((0.5, 2.0))) + 100,
+        tending=tuple(kind for kind in TENDING if rng.random() < 0.35),
+        keys=keys,
+        special=special,
+    )
+
+
+def draw_faces(rng: Random, plans: Sequence[QueuePlan]) -> list[QueuePlan]:
+    """What only some of the groups have; drawn apart, so that the rest of a plan stays as it was."""
+    plans = [replace(plan, results=draw_results(rng)) for plan in plans]
+    if rng.random() < 0.35:
+        # Redriven more often than elsewhere, so that some are parked again.
+        plans = [
+            replace(plan, settings=_with_letters(rng, plan.settings), tending=(*plan.tending, "redrive"))
+            for plan in plans
+        ]
+    return plans
+
+
+def draw_losses(rng: Random, plan: QueuePlan, election_ms: int) -> QueuePlan:
+    """In half of the groups messages end without a worker's word, or turns are another matter; drawn apart, too."""
+    if rng.random() < 0.5:
+        return plan
+    settings = replace(
+        plan.settings,
+        message_ttl_ms=int(election_ms * rng.choice((0, 0.1, 0.5, 2))),
+        at_expiry=rng.choice(("drop", "park")),
+        at_overflow=rng.choice(("drop", "park")),
+        depth_counts_leased=rng.random() < 0.3,
+        deliveries_max=rng.choice((0, 1, 2)),
+        priority_turns=rng.choice((0, 3)),
+        single_active_worker=rng.random() < 0.25,
+    )
+    if not settings.depth and rng.random() < 0.4:
+        settings = replace(settings, max_depth_records=rng.choice((1, 5)), overflow="drop_oldest")
+    if settings.dead_letter_topic and rng.random() < 0.5:
+        settings = replace(settings, dead_letter_topic="", dead_letter_exchange=DEAD)
+    return replace(plan, settings=settings, tending=(*plan.tending, "purge") if rng.random() < 0.3 else plan.tending)
+
+
+def draw_leases(rng: Random, plan: QueuePlan) -> QueuePlan:
+    """In half of the groups leases differ by message, come late, or hold several of a key; drawn apart, too."""
+    if rng.random() < 0.5:
+        return plan
+    key_run_max = rng.choice((1, 3, 8)) if plan.settings.ordered_by_key else 1
+    return replace(
+        plan,
+        settings=replace(plan.settings, late_acks=rng.random() < 0.6),
+        own_leases=rng.random() < 0.7,
+        key_run_max=key_run_max,
+        prefetch=max(plan.prefetch, key_run_max),
+        hands=3,
+        runs=rng.random() < (0.6 if key_run_max > 1 else 0.2),
+    )
+
+
+def leave_alone(rng: Random, plans: Sequence[QueuePlan], length_ms: int, *, schedules: bool) -> list[QueuePlan]:
+    """Groups without workers until a part of the run is over, while records come that are for later."""
+    idle_ms = int(length_ms * rng.uniform(0.3, 0.8))
+    special = max(plans[0].special, 0.3) if schedules else 0.0
+    return [replace(plan, idle_ms=idle_ms, ahead_ms=2 * length_ms, special=special) for plan in plans]
+
+
+def _with_letters(rng: Random, settings: QueueSettings) -> QueueSettings:
+    """What is parked goes to a topic of dead letters, too. More is parked than elsewhere."""
+    return replace(
+        settings,
+        dead_letter_topic=LETTERS,
+        dead_letter_remove=rng.random() < 0.35,
+        attempts_max=min(settings.attempts_max, rng.choice((1, 2))),
+    )
+
+
+def dressing(plan: QueuePlan, rng: Random, wall_ms: int) -> dict[str, Any]:
+    """What a record of the topic has besides its value: arguments of ``Producer.enqueue``."""
+    dress: dict[str, Any] = {}
+    if plan.keys and rng.random() < 0.9:
+        dress["key"] = f"key {rng.randrange(plan.keys)}".encode()
+    if rng.random() < 0.7:
+        dress["headers"] = (("tenant", b"%d" % rng.randrange(3)),)
+    if plan.special and rng.random() < plan.special:
+        match rng.randrange(3):
+            case 0:
+                dress["priority"] = rng.randint(1, 9)
+            case 1:
+                dress["deliver_at_ms"] = wall_ms + rng.randint(1, plan.ahead_ms)
+            case _:
+                dress["expires_at_ms"] = wall_ms + rng.randint(50, 1_000)
+    return dress
+
+
+async def create(task: Task, plans: Sequence[QueuePlan]) -> None:
+    """Make the groups of the run, however long it takes."""
+    for plan in plans:
+
+        async def attempt(plan: QueuePlan = plan) -> None:
+            await task.client.queues.set_group(plan.topic, plan.group, plan.settings, timeout_ms=10_000)
+
+        await until_done(attempt)
+        task.oracle.queues[plan.name] = Queue(
+            plan.name,
+            plan.settings.attempts_max,
+            plan.settings.ordered_by_key,
+            expiry_fails=plan.settings.expiry_is_failure,
+            deliveries_max=plan.settings.deliveries_max,
+            late_acks=plan.settings.late_acks,
+            key_runs=plan.key_run_max > 1,
+        )
+    if any(plan.settings.dead_letter_exchange for plan in plans):
+        await until_done(partial(task.client.exchanges.declare, DEAD, "fanout", timeout_ms=10_000))
+        await until_done(partial(task.client.exchanges.bind, DEAD, topic=LETTERS, timeout_ms=10_000))
+
+
+class Worker:
+    """One of a group's workers. ``now``: microseconds of the time that is true for all."""
+
+    def __init__(self, task: Task, plan: QueuePlan, now: Callable[[], int]) -> None:
+        self._task = task
+        self._plan = plan
+        self._now = now
+        self._history = task.oracle.queues[plan.name]
+        self._publisher = ResultPublisher(task, plan.results, self._history, now)
+        self._worker: QueueWorker | None = None
+        """Of the session."""
+        self._own_left = OWN_AT_LAST if plan.own_leases else 0
+
+    async def work(self) -> None:
+        """Session after session, until cancelled. Once the run is over it does its work honestly."""
+        task, plan = self._task, self._plan
+        for session in count():
+            hands, name = HONEST_HANDS if task.stopping() else plan.hands, f"{task.name}/{session}"
+            try:
+                async with task.client.queue(
+                    plan.topic, plan.group, worker=name, prefetch=max(plan.prefetch, hands),
+                    unavailable_timeout_ms=plan.patience_ms, key_run_max=plan.key_run_max,
+                ) as worker:  # fmt: skip
+                    try:
+                        await self._session(worker, hands)
+                    finally:
+                        task.oracle.left_at[name] = self._now()
+            except RaftmqError as error:
+                task.oracle.counts[f"worker {error.reason}"] += 1
+                await asyncio.sleep(0.05)
+
+    async def _session(self, worker: QueueWorker, most: int) -> None:
+        self._worker = worker
+        works = [worker.run(self._give, concurrency=most)] if self._plan.runs else map(self._hand, [worker] * most)
+        hands = [asyncio.create_task(work) for work in works]
+        try:
+            async with asyncio.timeout(self._plan.session_ms / 1000):
+                await asyncio.gather(*hands)
+        except TimeoutError:
+            self._task.oracle.counts["worker sessions"] += 1
+        finally:
+            for hand in hands:
+                hand.cancel()
+            await asyncio.wait(hands)
+
+    async def _hand(self, worker: QueueWorker) -> None:
+        async for message in worker:
+            await self._take(message)
+
+    async def _give(self, message: QueueMessage) -> None:
+        """The function of ``run``. Nobody hears how the acknowledgements end that are left to that."""
+        if await self._take(message):
+            self._history.settlements.append(settlement(message, "ack", self._now()))
+            self._task.oracle.counts["messages left to run to acknowledge"] += 1
+        else:
+            message.settled()
+
+    async def _take(self, message: QueueMessage) -> bool:
+        """True: the message is done, and ``run`` is to acknowledge it."""
+        self._note(message)
+        try:
+            if self._plan.runs and not self._plan.results.share and self._task.rng.random() < 0.6:
+                await self._work()
+                return True
+            await self._handle(message)
+        except asyncio.CancelledError:
+            # The worker gives it back without a penalty, unless its lease runs out before.
+            self._history.settlements.append(settlement(message, "release", self._now()))
+            raise
+        return False
+
+    async def _work(self) -> None:
+        if not self._task.stopping():
+            await asyncio.sleep(self._task.rng.expovariate(1.0) * self._plan.work_ms / 1000)
+
+    async def _handle(self, message: QueueMessage) -> None:
+        if self._task.stopping() and self._own_left:
+            self._own_left -= 1
+            await self._decide(message, (("longer", 1), ("shorter", 3)))
+        elif self._task.stopping() and self._publisher.wants(message):
+            await self._with_others(message, TOGETHER_AT_LAST)
+        elif self._task.stopping():
+            await self._say(message, "ack")
+        else:
+            await self._work()
+            await self._decide(message, OWN_WORDS if self._plan.own_leases else WORDS)
+
+    async def _decide(self, message: QueueMessage, choices: Sequence[tuple[str, int]]) -> None:
+        words, weights = zip(*choices, strict=True)
+        (word,) = self._task.rng.choices(words, weights)
+        match word:
+            case "late":
+                await asyncio.sleep((message.lease_left_ms + self._task.rng.randint(1, 60)) / 1000)
+                await self._say(message, "ack")
+            case "extend":
+                await self._say(message, "extend")
+                await asyncio.sleep(self._task.rng.random() * self._plan.settings.lease_ms / 1000)
+                await self._say(message, "ack")
+            case "longer":
+                await self._say(message, "extend", alone_ms=2 * self._plan.settings.lease_ms)
+                await asyncio.sleep(self._task.rng.uniform(0.5, 2) * self._plan.settings.lease_ms / 1000)
+                await self._say(message, "ack")
+            case "shorter":
+                await self._say(message, "extend", alone_ms=self._task.rng.choice((0, 10, 50)))
+                await asyncio.sleep(self._task.rng.random() * 0.05)
+                await self._say(message, "ack")
+            case "contradict":
+                # Two settlements on one delivery, the first of them twice: the second word must not count.
+                first, second = self._task.rng.sample(("ack", "release", "retry", "park"), 2)
+                await self._say(message, first)
+                await self._say(message, first)
+                await self._say(message, second)
+            case "forget":
+                message.settled()
+            case "ack" if self._task.rng.random() < 0.4 and self._publisher.wants(message):
+                await self._with_others(message, self._task.rng.choice((2, 2, 4)))
+            case _:
+                await self._say(message, word)
+
+    async def _with_others(self, message: QueueMessage, most: int) -> None:
+        """Hand over several messages at once, as far as there are others; those that cannot come along go by
+        themselves."""
+        assert self._worker is not None
+        together: list[QueueMessage] = [message]
+        apart: list[QueueMessage] = []
+        while len(together) + len(apart) < most:
+            other = await self._worker.get(1)
+            if other is None:
+                break
+            self._note(other)
+            fits = other.partition == message.partition and not is_result(other.value)
+            (together if fits else apart).append(other)
+        if len(together) == 1:
+            apart, together = together + apart, []
+        await asyncio.gather(*(self._say(message, "ack") for message in apart))
+        if together and not await self._publisher.several(self._worker, together):
+            await asyncio.gather(*(self._say(message, "release") for message in together))
+
+    def _note(self, message: QueueMessage) -> None:
+        partition = Partition(message.topic, message.partition)
+        record = ConsumedRecord(
+            *partition, message.offset, message.key, message.value, (), None, message.append_time_ms, 0
+        )
+        self._task.oracle.polled(self._task.name, partition, message.offset, record)
+        self._task.oracle.counts["messages handed out"] += 1
+        key = f"none {message.offset}" if message.key is None else message.key.decode()
+        now = self._now()
+        self._history.deliveries.append(
+            Delivery(
+                now, self._task.name, named(partition), message.offset, unpack_token(message.token).lease,
+                message.attempt, message.failures, FOREIGN, key, now + message.lease_left_ms * 1000,
+            )
+        )  # fmt: skip
+
+    async def _say(self, message: QueueMessage, kind: str, alone_ms: int | None = None) -> None:
+        """`alone_ms`: of an extension that is for this message only."""
+        if kind == "ack" and self._publisher.wants(message):
+            assert self._worker is not None
+            if await self._publisher.one(self._worker, message):
+                return
+            kind = "release"
+        said = settlement(message, kind, self._now())
+        said.alone_us = None if alone_ms is None else 1000 * alone_ms
+        self._history.settlements.append(said)
+        counts = self._task.oracle.counts
+        try:
+            await self._settle(message, kind, said, alone_ms)
+        except RaftmqError as error:
+            surely_not = error.outcome is Applied.NOT_APPLIED
+            said.outcome = Outcome.FAIL if surely_not else Outcome.INFO
+            counts[f"settlement {error.reason}" + ("" if surely_not else " or not")] += 1
+        else:
+            said.outcome = Outcome.OK
+            counts[f"settlement {kind} taken"] += 1
+        said.returned = self._now()
+
+    async def _settle(self, message: QueueMessage, kind: str, said: Settlement, alone_ms: int | None) -> None:
+        rng = self._task.rng
+        match kind:
+            case "ack":
+                key = self._publisher.key(message) or b"%d" % message.offset
+                await message.ack(processed_key=key if rng.random() < 0.2 else b"")
+            case "release":
+                await message.release()
+            case "retry":
+                said.at_end = not await message.retry(delay_ms=rng.choice((None, 0, 30)), error="as planned")
+            case "park":
+                await message.park("planned")
+            case _:
+                lease_ms = self._plan.settings.lease_ms if alone_ms is None else alone_ms
+                await message.extend(lease_ms, alone=alone_ms is not None)
+                if left_ms := message.lease_left_ms:  # 0 may be old: this process may have been stopped
+                    said.until = self._now() + left_ms * 1000
+
+
+async def tend(task: Task, plan: QueuePlan, partitions: int, pause_ms: float) -> None:
+    """What operators do to a group, now and then; in the end it is not paused."""
+    counts, rng = task.oracle.counts, task.rng
+    while plan.tending and not task.stopping():
+        await task.rest(rng.uniform(0.3, 1.5) * pause_ms / 1000)
+        kind = rng.choice(plan.tending)
+        try:
+            await _tend(task, plan, kind, partitions, pause_ms)
+            counts[f"queue {kind}"] += 1
+        except RaftmqError as error:
+            counts[f"queue {kind} {error.reason}"] += 1
+    if "pause" in plan.tending:
+        await _pause(task, plan, paused=False)
+
+
+async def _tend(task: Task, plan: QueuePlan, kind: str, partitions: int, pause_ms: float) -> None:
+    queues, rng = task.client.queues, task.rng
+    match kind:
+        case "redrive":
+            await queues.redrive(plan.topic, plan.group, timeout_ms=TIMEOUT_MS)
+        case "pause":
+            await _pause(task, plan, paused=True)
+            await task.rest(rng.uniform(0.1, 0.4) * pause_ms / 1000)
+            await _pause(task, plan, paused=False)
+        case "seek":
+            position: Any = rng.choice(("earliest", "latest", rng.randrange(20)))
+            await queues.seek(plan.topic, plan.group, position, timeout_ms=TIMEOUT_MS)
+        case "purge":
+            await queues.purge(plan.topic, plan.group, timeout_ms=TIMEOUT_MS)
+        case "resume":
+            await queues.resume(plan.topic, plan.group, timeout_ms=TIMEOUT_MS)
+        case "cancel":
+            partition = Partition(plan.topic, rng.randrange(partitions))
+            offset = rng.randrange(task.oracle.ends.get(partition, 0) + 1)
+            failed = [said for said in task.oracle.queues[plan.name].settlements[-16:] if said.kind == "retry"]
+            if failed and rng.random() < 0.5:  # it waits as well, but not for its time
+                partition = Partition(plan.topic, int(failed[-1].partition.rpartition("/")[2]))
+                offset = failed[-1].offset
+            await queues.cancel_scheduled(*partition, offset, group=plan.group, timeout_ms=TIMEOUT_MS)
+        case _:
+            await queues.peek(plan.topic, plan.group, rng.randrange(partitions), timeout_ms=TIMEOUT_MS)
+
+
+async def _pause(task: Task, plan: QueuePlan, *, paused: bool) -> None:
+    """However often it takes: to ask for the same twice changes nothing."""
+    while True:
+        try:
+            settings = replace(plan.settings, paused=paused)
+            await task.client.queues.set_group(plan.topic, plan.group, settings, timeout_ms=TIMEOUT_MS)
+        except RaftmqError as error:
+            task.oracle.counts[f"queue pause {error.reason}"] += 1
+            await asyncio.sleep(0.1)
+        else:
+            return
+
+
+# -- faults of workers -------------------------------------------------------------------------------------------------
+
+
+KINDS = ("kill", "pause", "pause", "cut")
+
+
+@frozen
+class WorkerFault:
+    """Some worker of a group is killed, stopped, or cut off from every node. Times in microseconds."""
+
+    at: int
+    queue: str
+    """``QueuePlan.name``."""
+    kind: str
+    length: int
+    pick: int
+
+    def __str__(self) -> str:
+        return f"{self.at / 1e6:.3f} s: {self.kind} a worker of {self.queue} for {self.length / 1e6:.3f} s"
+
+
+def draw_worker_faults(rng: Random, queues: Sequence[QueuePlan], safety: int) -> list[WorkerFault]:
+    """At most four for each group, within a safety phase of so many microseconds. About as long as its leases."""
+    worker_faults: list[WorkerFault] = []
+    for queue in queues:
+        for _ in range(rng.randint(0, 4)):
+            kind, pick = rng.choice(KINDS), rng.randrange(1 << 16)
+            length = int(queue.settings.lease_ms * rng.uniform(0.5, 2.5) * 1000)
+            worker_faults.append(WorkerFault(rng.randrange(safety), queue.name, kind, length, pick))
+    return worker_faults

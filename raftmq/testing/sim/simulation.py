@@ -1,0 +1,413 @@
+"""One seed, from its plan to its verdict.
+
+form the cluster, create topics ─> safety: clients and faults ─> faults off ─> liveness ─> final read, verdict
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import traceback
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Any
+
+from raftmq.client.client import Client
+from raftmq.client.types import Acks
+from raftmq.common.ids import CONTROLLER_GROUP, LogIndex, NodeId
+from raftmq.core.raft.types import Role
+from raftmq.errors import OverflowDropped
+from raftmq.node.interfaces import StorageError
+from raftmq.testing.sim import workload
+from raftmq.testing.sim.compacting import Compacting
+from raftmq.testing.sim.faults import Faults
+from raftmq.testing.sim.groups import Memberships
+from raftmq.testing.sim.invariants import Final, Violated
+from raftmq.testing.sim.invariants.clients import first_violation
+from raftmq.testing.sim.members import Members
+from raftmq.testing.sim.oracle import Answer, Oracle, Partition
+from raftmq.testing.sim.pairs.run import PairRun
+from raftmq.testing.sim.plan import MEMBER_KINDS, Plan, draw
+from raftmq.testing.sim.queue_workers import QueueWorkers
+from raftmq.testing.sim.retaining import records
+from raftmq.testing.sim.stub_clients import (
+    StubClientPlan,
+    call_anybody,
+    call_under_ids,
+    call_with_record_ids,
+    churn_bindings,
+    publish,
+)
+from raftmq.testing.sim.transactions import Transacting
+from raftmq.testing.sim.workload import Task
+from raftmq.testing.sim.world.client import SimChannel
+from raftmq.testing.sim.world.cluster import Failure, NotWell, SimCluster
+from raftmq.testing.sim.world.process import Process
+
+FORM_MICROS = 60_000_000
+STORY_EVENTS = 60
+HEAL_ELECTIONS = 40
+"""How many election timeouts a healed cluster may take until everything is well again."""
+
+
+@dataclass(slots=True)
+class Result:
+    """What became of one seed. ``error`` is empty where nothing was found."""
+
+    seed: int
+    digest: str
+    events: int
+    virtual_ms: int
+    error: str = ""
+    details: str = ""
+    trace: list[str] = field(default_factory=list)
+    faults: Counter[str] = field(default_factory=Counter)
+    states: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def passed(self) -> bool:
+        return not self.error
+
+    def story(self, events: int = STORY_EVENTS) -> str:
+        """Of a failure, for people: what led to it, every node's state, what was wrong, and how to see it again."""
+        return "\n".join(
+            [
+                *self.trace[-events:],
+                "",
+                self.details,
+                f"seed {self.seed} FAILED: {self.error}",
+                f"repeat it: raftmq sim --seed {self.seed}    fewest faults: raftmq sim --seed {self.seed} --shrink",
+            ]
+        )
+
+
+def run_seed(seed: int, *, keep_trace: bool = False) -> Result:
+    return run_plan(draw(seed), keep_trace=keep_trace)
+
+
+def run_plan(plan: Plan, *, keep_trace: bool = False) -> Result:
+    """Run a plan to its verdict. Never raises for anything that the cluster does."""
+    return finish(Simulation(plan, keep_trace=keep_trace))
+
+
+@contextmanager
+def _quiet_clients() -> Iterator[None]:
+    """Clients log no warnings here: what they warn of are the faults that the plan makes."""
+    logger = logging.getLogger("raftmq")
+    before = logger.level
+    logger.setLevel(logging.CRITICAL)
+    try:
+        yield
+    finally:
+        logger.setLevel(before)
+
+
+def finish(simulation: Simulation) -> Result:
+    """Run a simulation to its verdict, and take it apart."""
+    error, details = "", ""
+    try:
+        with _quiet_clients():
+            simulation.run()
+    except (Failure, AssertionError, StorageError) as found:
+        error, details = _describe(found, simulation)
+    cluster = simulation.cluster
+    states = cluster.checker.states + cluster.checker.oracle.counts
+    states += cluster.network.transfers
+    assemblies = [process.assembly for process in cluster.processes if process.assembly is not None]
+    states["snapshots resumed"] += sum(assembly.resumed for assembly in assemblies)
+    states["damaged replicas started over"] += sum(assembly.started_over for assembly in assemblies)
+    for reason, refused in cluster.network.refusals.items():
+        states[f"call {reason}"] = refused
+    states["catch-ups from disk"] = sum(driver.catch_ups for driver in cluster.drivers)
+    result = Result(
+        simulation.plan.seed,
+        cluster.digest(),
+        cluster.events,
+        cluster.agenda.now // 1000,
+        error,
+        details,
+        cluster.trace.lines() if error or simulation.keeps_trace else [],
+        simulation.faults.fired + simulation.members.fired,
+        states,
+    )
+    cluster.close()
+    return result
+
+
+def _describe(found: BaseException, simulation: Simulation) -> tuple[str, str]:
+    cause = found.__cause__ if isinstance(found, Failure) and found.__cause__ is not None else found
+    text = str(cause) or type(cause).__name__
+    if isinstance(cause, AssertionError) and not isinstance(cause, Violated):
+        # Whatever ended the run, a property that is violated by then says more.
+        violation = first_violation(simulation.cluster.checker.oracle.history())
+        if violation:
+            return violation, f"{simulation.phase}\n{text}\n{simulation.cluster.describe()}"
+    if not isinstance(cause, (Violated, NotWell)):
+        frames = traceback.extract_tb(cause.__traceback__)
+        where = f" ({frames[-1].name} in {frames[-1].filename.rsplit('/', 1)[-1]})" if frames else ""
+        text = f"{type(cause).__name__}: {text}{where}"
+    details = "".join(traceback.format_exception(cause)) if not isinstance(cause, Violated) else ""
+    return text, f"{simulation.phase}\n{simulation.cluster.describe()}\n{details}"
+
+
+class Simulation:
+    def __init__(self, plan: Plan, *, keep_trace: bool = False) -> None:
+        self.plan = plan
+        self.phase = "forming"
+        self.keeps_trace = keep_trace
+        self.began: Callable[[], object] = lambda: None
+        """Called when the safety phase begins: for faults that are not in the plan."""
+        self.cluster = SimCluster(plan, keep_trace=keep_trace)
+        self.faults = Faults(self.cluster, Random(f"faults {plan.seed}"))
+        self.members = Members(self.cluster, Random(f"members {plan.seed}"))
+        self.workforce = QueueWorkers(self.cluster)
+        self.cluster.storage_failed = self.faults.storage_failed
+        self.memberships = None if plan.group is None else Memberships(self.cluster, plan.group)
+        self.transacting = None if plan.transactions is None else Transacting(self.cluster, plan.transactions)
+        self.compacting = None if plan.compaction is None else Compacting(self.cluster, plan.compaction)
+        self.pairs = None if plan.pairs is None else PairRun.of(self.cluster, plan.pairs)
+        self._tasks: list[tuple[Process, Task]] = []
+        self._running: list[asyncio.Task[None]] = []
+        self._asking: list[tuple[Process, asyncio.Task[None]]] = []
+        """Clients whose calls may end without an answer: no later step depends on them."""
+
+    def run(self) -> None:
+        try:
+            self._form()
+            self._safety()
+            self._liveness()
+        finally:
+            if self.pairs is not None:
+                self.pairs.close()
+
+    # -- phases ------------------------------------------------------------------------------------------------------
+
+    def _form(self) -> None:
+        cluster = self.cluster
+        cluster.start()
+        process, client = cluster.client("setup")
+        task = self._task(process, client, "setup", 0)
+        created = cluster.spawn(process, self.workforce.create(task, workload.create(task, self.plan)))
+        cluster.expect(FORM_MICROS, created.done, "no cluster was formed, or its topics were not created")
+        if self.memberships is not None:
+            self.memberships.prime(FORM_MICROS)
+        if self.transacting is not None:
+            self.transacting.prime(FORM_MICROS)
+        if self.compacting is not None:
+            self.compacting.prime(FORM_MICROS)
+        if self.pairs is not None:
+            self.pairs.prime()
+
+    def _safety(self) -> None:
+        self.phase = "safety"
+        plan, cluster = self.plan, self.cluster
+        numbers = count()
+        for producer in plan.producers:
+            dress = partial(self.workforce.dress, producer.topic)
+            self._client(f"p{next(numbers)}", partial(workload.produce, plan=producer, dress=dress))
+        for thin in plan.thin:
+            self._thin(f"t{next(numbers)}", thin, call_anybody)
+        for position, thin in enumerate(plan.named, plan.seed):
+            self._thin(f"m{next(numbers)}", thin, call_under_ids if position % 3 else call_with_record_ids)
+        for published in plan.published:
+            self._client(f"x{next(numbers)}", partial(publish, plan=published, topics=plan.topics))
+        if plan.published:
+            churn = partial(churn_bindings, topics=sorted(plan.topics), pause_ms=plan.election_ms / 5)
+            self._client("binder", churn, asks=True)
+        consume = partial(workload.consume, max_bytes=400 if plan.seed % 2 else 100_000, pause_ms=plan.reader_pause_ms)
+        for topic, partitions in sorted(plan.topics.items()):
+            for partition in range(partitions) if plan.transactions is None else ():
+                for _ in range(plan.consumers if partition == 0 else min(1, plan.consumers)):
+                    self._client(f"c{next(numbers)}", partial(consume, topic=topic, partition=partition), asks=True)
+            self._client(f"b{next(numbers)}", partial(workload.ask_bounds, topic=topic), asks=True)
+        self.workforce.start(self._client)
+        if self.compacting is not None:
+            self._client("k-writer", self.compacting.write)
+            self._client("k-reader", self.compacting.read, asks=True)
+        if plan.named:
+            alter = partial(workload.alter_topics, topics=sorted(plan.topics), pause_ms=plan.election_ms)
+            self._client("alter", alter, asks=True)
+        if plan.churn:
+            for name in ("m0", "m1"):
+                self._client(name, partial(workload.churn_topics, pause_ms=plan.election_ms), asks=True)
+        cluster.network.conditions.call_loss = plan.conditions.call_loss
+        self.faults.schedule([step for step in plan.steps if step.kind not in MEMBER_KINDS])
+        self.members.schedule([step for step in plan.steps if step.kind in MEMBER_KINDS])
+        if self.memberships is not None:
+            self.memberships.start()
+        if self.transacting is not None:
+            self.transacting.start()
+        if self.pairs is not None:
+            self.pairs.start()
+        self.began()
+        cluster.run(plan.safety)
+
+    def _liveness(self) -> None:
+        self.phase = "liveness"
+        plan, cluster = self.plan, self.cluster
+        self.faults.mend()
+        self.members.mend()
+        if self.memberships is not None:
+            self.memberships.mend()
+        if self.transacting is not None:
+            self.transacting.mend()
+        self.workforce.mend()
+        for process, task in self._tasks:
+            process.post(task.end)
+        if self.pairs is not None:
+            self.pairs.end()
+        limit = HEAL_ELECTIONS * plan.election_ms * 1000 + 5_000_000
+        cluster.expect_well(limit, self._unwell, f"not well {limit // 1000} ms after the faults were over")
+        for process, asking in self._asking:
+            process.post(asking.cancel)  # a consumer waits for records until it is stopped
+        longest = max((producer.delivery_ms for producer in plan.producers), default=0) * 1000 + 20_000_000
+        cluster.expect(longest, lambda: all(task.done() for task in self._running), "clients did not come to an end")
+        self._write_anew()
+        cluster.expect_well(limit, self._unwell, "not well after the last write")
+        if self.memberships is not None:
+            self.memberships.end(limit + 20_000_000)
+        if self.transacting is not None:
+            self.transacting.end(limit)
+        self.workforce.finish(limit)
+        self._judge()
+
+    def _unwell(self) -> str:
+        """Why the cluster is not as it should be; empty if it is."""
+        ends: dict[int, tuple[bytes, int]] = {}
+        leaders: dict[int, int] = {}
+        groups: set[int] = {CONTROLLER_GROUP}
+        versions = set()
+        for number, node in self.cluster.nodes.items():
+            assembly = node.assembly
+            if assembly is None:
+                return f"node {number} does not run"
+            image = assembly.controller.image
+            versions.add(image.version)
+            if sorted(image.nodes) != list(self.cluster.nodes) or any(n.fenced for n in image.nodes.values()):
+                return f"node {number} knows of a node that is fenced, or does not know one"
+            groups |= set(image.groups)
+            for group_id, group in assembly.replicas.groups.items():
+                raft = group.node
+                if raft.role is Role.LEADER and group.can_serve():
+                    leaders[group_id] = number
+                where = f"group {group_id} on node {number}"
+                if raft.status().suspect:
+                    return f"{where} is suspect"
+                if not raft.last_index == raft.persisted_index == raft.commit_index == group.machine.applied_index:
+                    return (
+                        f"{where}: last {raft.last_index} persisted {raft.persisted_index} commit {raft.commit_index}"
+                    )
+                end = group.end_chain, raft.last_index
+                if ends.setdefault(group_id, end) != end:
+                    return f"{where} differs from another replica"
+        if unwell := self.members.unwell():
+            return unwell
+        if len(versions) > 1:
+            return f"nodes have metadata of versions {sorted(versions)}"
+        missing = sorted(groups - leaders.keys())
+        return f"groups {missing} have no leader" if missing else ""
+
+    def _write_anew(self) -> None:
+        process, client = self.cluster.client("last")
+        task = self._task(process, client, "last", 7)
+
+        async def write() -> None:
+            async with client:
+                for topic, partitions in sorted(self.plan.topics.items()):
+                    async with client.producer(topic, acks=Acks.ALL) as producer:
+                        for partition in range(partitions):
+                            value = f"last:{topic}:{partition}".encode()
+                            send = task.oracle.sending(value, Partition(topic, partition), Acks.ALL)
+                            while send.answer is Answer.PENDING:
+                                try:
+                                    task.oracle.sent(send, await producer.send(value, partition=partition))
+                                except OverflowDropped:
+                                    await asyncio.sleep(0.05)  # until workers have made room
+
+        written = self.cluster.spawn(process, write())
+        self.cluster.expect(20_000_000, written.done, "a fresh write is not acknowledged")
+
+    # -- the verdict -------------------------------------------------------------------------------------------------
+
+    def _judge(self) -> None:
+        self.phase = "final read"
+        cluster, oracle = self.cluster, self.cluster.checker.oracle
+        final = Final(list(cluster.nodes.values()), oracle)
+        process, client = cluster.client("final")
+
+        async def read() -> None:
+            async with client:
+                for partition in self.plan.partitions if self.transacting is None else ():
+                    final.read[partition] = await workload.read_whole(client, *partition)
+
+        # A write that was to fail may have been one of the last.
+        cluster.expect_well(60_000_000, self._unwell, "not well after the last clients")
+        for assembly in cluster.assemblies:
+            assembly.keep_everything()  # what is read now is judged as a whole
+        self.workforce.rest()
+        cluster.expect_well(60_000_000, self._unwell, "not well before the final read")  # a trim may be under way still
+        cluster.expect(60_000_000, cluster.spawn(process, read()).done, "the final read does not end")
+        if self.transacting is not None:
+            final.read.update(self.transacting.read(60_000_000))
+        if self.compacting is not None:
+            self.compacting.end(60_000_000)
+        # Settings may have been on their way to a leader.
+        cluster.expect_well(60_000_000, self._unwell, "not well after the final read")
+        self._read_logs(final)
+        self.workforce.complete(final)
+        cluster.checker.full()
+        pending = [send for send in oracle.sends.values() if send.answer is Answer.PENDING]
+        if pending:
+            raise NotWell(f"{len(pending)} sends were never answered, the first is {pending[0].value!r}")
+        for invariant in cluster.checker.invariants:
+            invariant.final(final)
+
+    def _read_logs(self, final: Final) -> None:
+        """What is on the disks, and before it what was removed from them: properties are about all of it."""
+        for node in final.nodes:
+            topics = node.core.controller.image.topics
+            for key in self.plan.partitions:
+                group = node.core.replicas.group(topics[key.topic].partitions[key.number].group)
+                if group is not None:
+                    history = self.cluster.checker.histories.of(group.id)
+                    start, last = group.row.raft_start, group.node.last_index
+                    stored = node.store.read_entries(group.generation, start, last, 1 << 40)
+                    removed = [history.entry(LogIndex(index)) for index in range(1, start)]
+                    final.logs.setdefault(key, []).append(removed + stored)
+                    final.starts[key] = group.machine.log_start_offset
+        for key, start_offset in final.starts.items():
+            read = final.read[key]
+            before = min([start_offset, *(offset for offset, _, _ in read[:1])])  # read, then removed: it was read
+            final.read[key] = [record for record in records(final.logs[key][0]) if record[0] < before] + read
+
+    # -- clients -----------------------------------------------------------------------------------------------------
+
+    def _task(self, process: Process, client: Client, name: str, salt: int) -> Task:
+        oracle: Oracle = self.cluster.checker.oracle
+        task = Task(name, client, oracle, Random(f"work {name} {salt} {self.plan.seed}"))
+        self._tasks.append((process, task))
+        return task
+
+    def _thin(self, name: str, plan: StubClientPlan, call: Callable[..., Coroutine[Any, Any, None]]) -> None:
+        process, client = self.cluster.client(name)
+        channels = [SimChannel(self.cluster.network, process, NodeId(node)) for node in self.cluster.nodes]
+        task = self._task(process, client, name, 2)
+        self._running.append(self.cluster.spawn(process, call(task, plan, channels)))
+
+    def _client(self, name: str, work: Callable[[Task], Awaitable[None]], *, asks: bool = False) -> None:
+        process, client = self.cluster.client(name)
+        task = self._task(process, client, name, 1)
+
+        async def whole() -> None:
+            await workload.until_done(client.__aenter__)
+            await work(task)
+
+        spawned = self.cluster.spawn(process, whole())
+        self._running.append(spawned)
+        if asks:
+            self._asking.append((process, spawned))

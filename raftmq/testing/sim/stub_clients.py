@@ -1,0 +1,340 @@
+"""Clients that are bare stubs: they call any node at random and try nothing again, but under a message id. Others
+publish to an exchange while its bindings change.
+
+They reach what the real client avoids: nodes that are behind, and leaders that were deposed and do not know it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+from itertools import count
+
+from raftmq.client._net import convert
+from raftmq.client.types import Acks, ConsumedRecord, NewRecord, PartitionOffsets, RecordReceipt
+from raftmq.common.frozen import frozen
+from raftmq.core.records.batch import decode_records, partition_for_key
+from raftmq.errors import OffsetOutOfRange, Outcome, RaftmqError, UnknownExchange, UnknownTopic, Unroutable
+from raftmq.testing.sim.oracle import Answer, Partition, Send
+from raftmq.testing.sim.workload import Task, until_done
+from raftmq.testing.sim.world.client import SimChannel
+from raftmq.v1 import broker_pb2, types_pb2
+
+
+@frozen
+class StubClientPlan:
+    """How one thin client behaves. Times in milliseconds."""
+
+    topic: str
+    partitions: int
+    acks: Acks
+    pause_ms: float
+    timeout_ms: int
+
+
+async def call_anybody(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
+    """Send, ask and read, until the run is over. Questions go on while a record waits for its answer."""
+    client = _ThinClient(task, plan)
+    await asyncio.gather(
+        _again_and_again(task, plan, channels, (client.send,)),
+        _again_and_again(task, plan, channels, (client.ask, client.ask, client.fetch)),
+    )
+
+
+async def call_under_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
+    """Send one record after the other, each again and again until it is acknowledged, and some even then."""
+    number = 0
+    while not task.stopping():
+        number += 1
+        partition = Partition(plan.topic, task.rng.randrange(plan.partitions))
+        await _send_under_id(task, plan, channels, partition, f"{task.name}:{number}")
+        await task.rest(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
+
+
+async def _send_under_id(
+    task: Task, plan: StubClientPlan, channels: Sequence[SimChannel], partition: Partition, message_id: str
+) -> None:
+    send = task.oracle.sending(message_id.encode(), partition, plan.acks)
+    request = broker_pb2.ProduceRequest(
+        topic=partition.topic,
+        partition=partition.number,
+        records=[types_pb2.Record(value=send.value)],
+        acks=plan.acks.value,
+        message_id=message_id,
+    )
+    attempts, worst = 0, None
+    while send.answer is not Answer.OK or task.rng.random() < 0.2:
+        attempts += 1
+        channel = task.rng.choice(channels)
+        try:
+            answer = await channel.call(channel.broker.Produce, request, timeout_ms=plan.timeout_ms)
+        except RaftmqError as error:
+            task.oracle.counts[f"named {error.reason}"] += 1
+            worst = error if worst is None or error.outcome is not Outcome.NOT_APPLIED else worst
+            if task.stopping():
+                break
+            await task.rest(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
+            continue
+        receipt = RecordReceipt(convert.receipt(answer.receipt, latency_us=0, attempts=attempts), 0)
+        if send.answer is Answer.OK:
+            assert (receipt.duplicate, receipt.offset) == (True, send.offset), f"{message_id}: {send}, then {receipt}"
+        else:
+            task.oracle.sent(send, receipt)
+    if send.answer is not Answer.OK:
+        assert worst is not None
+        task.oracle.unsent(send, worst)
+
+
+async def call_with_record_ids(task: Task, plan: StubClientPlan, channels: Sequence[SimChannel]) -> None:
+    """Calls with an id for each record, to any nodes, two at a time. Each has some of the records that are not
+    acknowledged yet, in any order and perhaps twice; and other records under ids that are taken, which nobody may ever
+    read. So a record that is stored twice, or that did not come first, is found by the checks of the history."""
+    sender = _NamedSender(task, plan, Partition(plan.topic, task.rng.randrange(plan.partitions)))
+    await asyncio.gather(sender.run(channels), sender.run(channels))
+    for send, error in sender.open.values():
+        if error is not None:
+            task.oracle.unsent(send, error)
+
+
+class _NamedSender:
+    def __init__(self, task: Task, plan: StubClientPlan, partition: Partition) -> None:
+        self.open: dict[bytes, tuple[Send, RaftmqError | None]] = {}
+        """Records that are not acknowledged, with the error that tells most of them. Their value is their id."""
+        self._task = task
+        self._plan = plan
+        self._partition = partition
+        self._numbers = count(1)
+        self._done: list[Send] = []
+
+    async def run(self, channels: Sequence[SimChannel]) -> None:
+        task, rng = self._task, self._task.rng
+        while not task.stopping():
+            chosen = [send for send, _ in self.open.values() if rng.random() < 0.7]
+            for _ in range(rng.randint(0, 2) if len(self.open) < 4 else 0):
+                value = f"{task.name}:{next(self._numbers)}".encode()
+                send = task.oracle.sending(value, self._partition, self._plan.acks)
+                self.open[send.value] = send, None
+                chosen += [send] * rng.choice((1, 1, 2))
+            chosen += rng.sample(self._done, min(len(self._done), rng.randint(0, 2)))
+            rng.shuffle(chosen)
+            if chosen:
+                await self._call(rng.choice(channels), chosen)
+            await task.rest(rng.expovariate(1.0) * 2 * self._plan.pause_ms / 1000)
+
+    async def _call(self, channel: SimChannel, sends: Sequence[Send]) -> None:
+        request = broker_pb2.ProduceRequest(
+            topic=self._partition.topic, partition=self._partition.number, acks=self._plan.acks.value
+        )
+        for send in sends:
+            is_taken = send.answer is Answer.OK or send.value.decode() in request.record_ids
+            request.records.add(value=b"came second" if is_taken else send.value)
+            request.record_ids.append(send.value.decode())
+        try:
+            answer = await channel.call(channel.broker.Produce, request, timeout_ms=self._plan.timeout_ms)
+        except RaftmqError as error:
+            self._task.oracle.counts[f"named {error.reason}"] += 1
+            for send in sends:
+                known = self.open.get(send.value)
+                if known is not None and (known[1] is None or error.outcome is not Outcome.NOT_APPLIED):
+                    self.open[send.value] = send, error
+            return
+        whole = convert.receipt(answer.receipt, latency_us=0, attempts=1)
+        for send, place in zip(sends, answer.receipt.places, strict=True):
+            self._task.oracle.counts["records left out for their ids"] += place.duplicate
+            if send.answer is Answer.OK:
+                assert place.offset == send.offset, f"{send}, then at offset {place.offset}"
+            elif place.duplicate and len(sends) > 1:
+                await self._call(channel, [send])  # only that tells in which entry the original is
+            else:
+                self._task.oracle.sent(send, RecordReceipt(replace(whole, base_offset=place.offset, count=1), 0))
+                del self.open[send.value]
+                self._done.append(send)
+
+
+_Work = Callable[[SimChannel, Partition], Awaitable[None]]
+
+
+async def _again_and_again(
+    task: Task, plan: StubClientPlan, channels: Sequence[SimChannel], works: Sequence[_Work]
+) -> None:
+    while not task.stopping():
+        channel = task.rng.choice(channels)
+        partition = Partition(plan.topic, task.rng.randrange(plan.partitions))
+        boot = channel.boot
+        try:
+            await task.rng.choice(works)(channel, partition)
+        except RaftmqError as error:
+            # All topics are older than any process but the first, which may still hear of them.
+            if boot > 1 and isinstance(error, UnknownTopic):
+                raise AssertionError(f"a node that has started {boot} times denies {partition}: {error}") from error
+            task.oracle.counts[f"thin {error.reason}"] += 1
+        await task.rest(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
+
+
+class _ThinClient:
+    def __init__(self, task: Task, plan: StubClientPlan) -> None:
+        self._task = task
+        self._oracle = task.oracle
+        self._plan = plan
+        self._number = 0
+        self._entry: tuple[Partition, int, int] | None = None
+        """Where the last record went."""
+
+    async def send(self, channel: SimChannel, partition: Partition) -> None:
+        """One record or several, in calls of their own at the same moment, without a producer id."""
+        calls = self._task.rng.choice((1, 1, 2, 5))
+        ended = await asyncio.gather(
+            *(self._send_one(channel, partition) for _ in range(calls)), return_exceptions=True
+        )
+        for error in ended:
+            if error is not None:
+                raise error
+
+    async def _send_one(self, channel: SimChannel, partition: Partition) -> None:
+        self._number += 1
+        send = self._oracle.sending(f"{self._task.name}:{self._number}".encode(), partition, self._plan.acks)
+        request = broker_pb2.ProduceRequest(
+            topic=partition.topic,
+            partition=partition.number,
+            records=[types_pb2.Record(value=send.value)],
+            acks=self._plan.acks.value,
+            no_forward=self._task.rng.random() < 0.1,
+        )
+        try:
+            answer = await channel.call(channel.broker.Produce, request, timeout_ms=self._plan.timeout_ms)
+        except RaftmqError as error:
+            self._oracle.unsent(send, error)
+        else:
+            self._oracle.sent(send, RecordReceipt(convert.receipt(answer.receipt, latency_us=0, attempts=1), 0))
+            entry = (partition, answer.receipt.leader_epoch, answer.receipt.log_index)
+            self._oracle.counts["entries shared by requests"] += entry == self._entry
+            self._entry = entry
+
+    async def ask(self, channel: SimChannel, partition: Partition) -> None:
+        """Where does the partition end? Linearizable, whichever node is asked."""
+        since = self._oracle.asking()
+        request = broker_pb2.ListOffsetsRequest(topic=partition.topic, partitions=[partition.number])
+        answer = await channel.call(channel.broker.ListOffsets, request, timeout_ms=self._plan.timeout_ms)
+        self._oracle.bounds(since, partition.topic, [convert.offsets(answer.partitions[0])])
+
+    async def fetch(self, channel: SimChannel, partition: Partition) -> None:
+        """Read a little below the end, every other time only from a node that knows of that end; and from a replica
+        that follows, where the number of the offset says so."""
+        end = self._oracle.ends.get(partition, 0)
+        offset = self._task.rng.randint(max(0, end - 20), end)
+        least = end if self._task.rng.random() < 0.5 else 0
+        since = self._oracle.asking()
+        request = broker_pb2.FetchRequest(
+            topic=partition.topic,
+            partition=partition.number,
+            offset=offset,
+            max_bytes=500,
+            min_offset=least,
+            any_replica=offset % 2 == 0,
+        )
+        try:
+            answer = await channel.call(channel.broker.Fetch, request, timeout_ms=self._plan.timeout_ms)
+        except OffsetOutOfRange as error:
+            if int(error.metadata["log_start_offset"]) > offset:
+                self._oracle.out_of_range(partition, offset, error)
+                return
+            raise AssertionError(f"{partition}: {end} records are acknowledged, offset {offset}: {error}") from error
+        bounds = PartitionOffsets(partition.number, answer.log_start_offset, answer.high_watermark, 0)
+        self._oracle.bounds(since, partition.topic, [bounds], least)
+        for stored in answer.batches:
+            for position, record in enumerate(decode_records(stored.header, stored.records)):
+                at = stored.base_offset + position
+                consumed = ConsumedRecord(partition.topic, partition.number, at, None, record.value, (), None, 0, 0)
+                self._oracle.polled(self._task.name, partition, at, consumed)
+
+
+# What these clients have bound themselves stands for the whole run, so that whichever node is asked, restarted or
+# behind, a record reaches the topic of its routing key and no other. Values stay unique: each goes to one topic only.
+
+
+ENTRY, INNER = "entry", "inner"
+"""Two exchanges: every record takes two turns."""
+NOISE = ("noise-0", "noise-1", "noise-2")
+NOISE_KEY = "noise"
+
+
+async def publish(task: Task, plan: StubClientPlan, topics: Mapping[str, int]) -> None:
+    """Bind once, then send one record after the other, each until it is acknowledged."""
+    await _bind(task, sorted(topics))
+    number = 0
+    while not task.stopping():
+        number += 1
+        message_id = f"{task.name}:{number}"
+        topic = task.rng.choice(sorted(topics))
+        partition = Partition(topic, partition_for_key(message_id.encode(), topics[topic]))
+        await _send(task, plan, partition, message_id)
+        await asyncio.sleep(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
+
+
+async def _bind(task: Task, topics: Sequence[str]) -> None:
+    """However often: what is declared and bound already stays as it is."""
+    exchanges = task.client.exchanges
+
+    async def attempt() -> None:
+        await exchanges.declare(INNER, "direct")
+        await exchanges.declare(ENTRY, "topic")
+        for topic in topics:
+            await exchanges.bind(INNER, topic=topic, routing_key=topic)
+            await exchanges.bind(ENTRY, to_exchange=INNER, routing_key=f"{topic}.#")
+
+    await until_done(attempt)
+
+
+async def _send(task: Task, plan: StubClientPlan, partition: Partition, message_id: str) -> None:
+    send = task.oracle.sending(message_id.encode(), partition, plan.acks)
+    worst: RaftmqError | None = None
+    while send.answer is not Answer.OK:
+        try:
+            published = await task.client.publish_batch(
+                ENTRY,
+                [NewRecord(send.value)],
+                routing_key=partition.topic,
+                mandatory=True,
+                acks=plan.acks,
+                message_id=message_id,
+                timeout_ms=plan.timeout_ms,
+            )
+        except (UnknownExchange, Unroutable) as error:
+            raise AssertionError(f"{message_id} for {partition}, by bindings that never went: {error}") from error
+        except RaftmqError as error:
+            task.oracle.counts[f"published {error.reason}"] += 1
+            worst = error if worst is None or error.outcome is not Outcome.NOT_APPLIED else worst
+            if task.stopping():
+                task.oracle.unsent(send, worst)
+                return
+            await asyncio.sleep(task.rng.expovariate(1.0) * plan.pause_ms / 1000)
+            continue
+        [reached] = published.topics
+        [receipt] = reached.receipts
+        assert (receipt.topic, receipt.partition) == partition, f"{message_id} for {partition} went to {receipt}"
+        task.oracle.counts["records published"] += 1
+        task.oracle.sent(send, RecordReceipt(receipt, 0))
+
+
+async def churn_bindings(task: Task, topics: Sequence[str], pause_ms: float) -> None:
+    """Declare, bind, unbind and delete exchanges without publishers, some of which `ENTRY` leads to."""
+    exchanges, rng = task.client.exchanges, task.rng
+    while not task.stopping():
+        name, topic = rng.choice(NOISE), rng.choice(topics)
+        try:
+            match rng.randrange(5):
+                case 0:
+                    await exchanges.declare(name, "topic")
+                case 1:
+                    await exchanges.delete(name, force=True)
+                case 2:
+                    await exchanges.bind(ENTRY, to_exchange=name, routing_key=NOISE_KEY)
+                case 3:
+                    await exchanges.unbind(ENTRY, to_exchange=name, routing_key=NOISE_KEY)
+                case _:
+                    await exchanges.bind(name, topic=topic, routing_key="#")
+            task.oracle.counts["bindings changed"] += 1
+        except RaftmqError as error:
+            task.oracle.counts[f"bindings {error.reason}"] += 1
+        await task.rest(rng.uniform(0.2, 2.0) * pause_ms / 1000)

@@ -1,0 +1,112 @@
+"""What the users of transactional ids did and were answered.
+
+A record of a transaction has no outcome of its own: it counts if its transaction does. So it is taken for refused until
+somebody asks to commit it, for a record of unknown outcome from then on, and for acknowledged once its user was told
+that the transaction is committed."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftmq.client.types import RecordReceipt
+from raftmq.errors import RaftmqError
+from raftmq.testing.history.history import NEVER, Outcome
+from raftmq.testing.sim.oracle import Answer, Oracle, Send, Unit
+
+
+@dataclass(slots=True, eq=False)
+class Claim:
+    """A process takes an id over."""
+
+    id: str
+    invoked: int
+    returned: int = NEVER
+    may_come_again: bool = False
+    """A call of it had no answer, and would count once more."""
+
+
+class TransactionHistory:
+    """Of one run."""
+
+    def __init__(self, oracle: Oracle) -> None:
+        self._oracle = oracle
+        self._users: dict[tuple[int, int], str] = {}
+        """Who was told to go on under which producer and epoch."""
+        self._taken_over: dict[int, tuple[int, int]] = {}
+        """By producer: in which epoch it was taken over last, and when that was answered."""
+        self._claims: dict[str, list[Claim]] = {}
+        self._offset = 0
+        self.counts = oracle.counts
+
+    def new_offset(self) -> int:
+        """One to commit, higher than all before."""
+        self._offset += 1
+        return self._offset
+
+    def told(self, user: str, name: str, producer_id: int, epoch: int) -> None:
+        """`user` is to go on under this producer and epoch. No other process may be."""
+        first = self._users.setdefault((producer_id, epoch), user)
+        assert first == user, f"T2 one user: {name}: {user} is to be producer {producer_id}/{epoch}, as {first} is"
+
+    def taking_over(self, name: str) -> Claim:
+        """A process begins with the id `name`."""
+        claim = Claim(name, self._oracle.new_time())
+        self._claims.setdefault(name, []).append(claim)
+        return claim
+
+    def took_over(self, claim: Claim, user: str, producer_id: int, epoch: int) -> None:
+        """`user` has begun: whoever used the id before is fenced from now on."""
+        claim.returned = self._oracle.new_time()
+        self.told(user, claim.id, producer_id, epoch)
+        self.counts["ids taken over"] += 1
+        self._taken_over[producer_id] = max(self._taken_over.get(producer_id, (0, 0)), (epoch, self._oracle.new_time()))
+
+    def fenced(self, claim: Claim, user: str, why: RaftmqError) -> None:
+        """`user` was told that it is fenced, though its transaction did not take too long: somebody else has, or may
+        have, taken the id over."""
+        others = [other for other in self._claims[claim.id] if other is not claim and other.returned > claim.invoked]
+        assert others or claim.may_come_again, (
+            f"T3 fencing: {user} is fenced, and nobody else has used {claim.id} since {claim.invoked}: {why}"
+        )
+
+    def begins(self, name: str, producer_id: int, epoch: int) -> Unit:
+        unit = Unit(f"{name}, {producer_id}/{epoch}", (producer_id, epoch))
+        self._oracle.transactions.append(unit)
+        return unit
+
+    def sending(self, unit: Unit, send: Send) -> int:
+        """A record is about to be sent. Returns its place in the transaction."""
+        send.answer, send.reason = Answer.FAILED, "not committed"
+        unit.sends.append((send, None))
+        return len(unit.sends) - 1
+
+    def stored(self, unit: Unit, place: int, receipt: RecordReceipt) -> None:
+        """It was acknowledged."""
+        send, before = unit.sends[place]
+        assert before is None or before.offset == receipt.offset, f"{send}: {before}, then {receipt}"
+        producer_id, epoch = unit.producer
+        newer, since = self._taken_over.get(producer_id, (0, 0))
+        assert epoch >= newer or send.invoked < since or receipt.duplicate, (
+            f"T3 fencing: {unit.name} writes {send.value!r} to {send.partition}, {newer} is the epoch of another user"
+        )
+        unit.sends[place] = send, receipt
+
+    def committing(self, unit: Unit) -> None:
+        """Whatever is answered from now on, or if nothing is, the transaction may be committed."""
+        unit.outcome = Outcome.INFO
+        for send, _ in unit.sends:
+            send.answer, send.reason = Answer.UNKNOWN, "the end is in doubt"
+
+    def committed(self, unit: Unit) -> None:
+        unit.outcome = Outcome.OK
+        self.counts["transactions committed"] += 1
+        for send, receipt in unit.sends:
+            if receipt is not None:
+                self._oracle.sent(send, receipt)
+
+    def aborted(self, unit: Unit) -> None:
+        """It is known for sure that nothing of it counts."""
+        unit.outcome = Outcome.FAIL
+        self.counts["transactions aborted"] += 1
+        for send, _ in unit.sends:
+            send.answer, send.reason = Answer.FAILED, "aborted"

@@ -1,0 +1,372 @@
+"""Processes that write in transactions, through bare stubs: they call any node, and repeat what has no answer, or has
+one. They are killed, stopped for a while, and come back under the same id; two of them may fight over one.
+
+What they do is what a careful program does, with two exceptions: some repeat calls that were answered, and some ask for
+the other end where they were not told the first one."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from random import Random
+from typing import TYPE_CHECKING, Any
+
+from raftmq.client._net import convert
+from raftmq.client.retry import with_outcome
+from raftmq.client.types import Acks, RecordReceipt
+from raftmq.common.ids import NodeId
+from raftmq.core.records.batch import FLAG_TRANSACTIONAL, make_batch
+from raftmq.errors import (
+    FencedProducer,
+    NotFound,
+    NotReady,
+    Outcome,
+    PreconditionFailed,
+    RaftmqError,
+    TransactionAborted,
+    UnknownTransaction,
+)
+from raftmq.testing.sim.oracle import Partition, Unit
+from raftmq.testing.sim.transaction_history import Claim
+from raftmq.testing.sim.transaction_plan import ORDERS, TransactionPlan, UserLife
+from raftmq.testing.sim.world.client import SimChannel
+from raftmq.v1 import broker_pb2, transactions_pb2, types_pb2
+
+if TYPE_CHECKING:
+    from raftmq.testing.sim.transactions import Transacting
+    from raftmq.testing.sim.world.cluster import SimCluster
+
+PATIENCE_S = 3.0
+"""For one call, however often it is made; at the end of the run there is no limit."""
+
+
+class Impatient(Exception):
+    """Nobody has answered for long. Whether the call counted is not known."""
+
+
+class User:
+    """One process."""
+
+    def __init__(self, run: Transacting, life: UserLife, name: str) -> None:
+        self.life = life
+        self.name = name
+        self.is_leaving = False
+        self._run = run
+        self._plan: TransactionPlan = run.plan
+        self._cluster: SimCluster = run.cluster
+        self._history = run.history
+        self.process = run.cluster.client_process(name)
+        self._channels = [SimChannel(run.cluster.network, self.process, NodeId(node)) for node in run.cluster.nodes]
+        self._rng = Random(f"user {name} {run.cluster.plan.seed}")
+        self._partitions = run.cluster.plan.topics[ORDERS]
+        self._number = 0
+        self._sequences: dict[int, int] = {}
+        """Of the next batch, by partition, in the present epoch."""
+        self._enlisted: set[int] = set()
+        self._is_sure = True
+        """Whatever was called in the present epoch has its answer, but for writes."""
+        self._shunned: set[int] = set()
+        """Partitions to which a write of this epoch may come late. It must not meet another transaction there."""
+        self._past: list[tuple[Callable[[Any], Any], Any]] = []
+        """Calls that may come again at any time."""
+        self._claim: Claim | None = None
+        self._opened = 0
+        """When its last transaction began, in microseconds of the time that is true for all."""
+        self._work: asyncio.Task[None] | None = None
+
+    @property
+    def is_alive(self) -> bool:
+        return self.process.is_alive and self._work is not None and not self._work.done()
+
+    def start(self) -> None:
+        self._work = self._cluster.spawn(self.process, self._live())
+
+    def leave(self) -> None:
+        """On its loop: come to an end."""
+        self.is_leaving = True
+
+    # -- life --------------------------------------------------------------------------------------------------------
+
+    async def _live(self) -> None:
+        before: types_pb2.Transaction | None = None
+        while not self.is_leaving:
+            try:
+                transaction = await self._begin(before)
+                while not self.is_leaving:
+                    before = transaction
+                    transaction = await self._transact(transaction)
+                    await self._speak_late()
+                    await asyncio.sleep(self._rng.expovariate(1.0) * self._plan.pause_ms / 1000)
+            except FencedProducer as error:
+                self._history.counts["users fenced"] += 1
+                self._expect_reason(error)
+                if before is not None:
+                    await self._haunt(before)
+                before = None
+                if not self.life.fights:
+                    return
+            except Impatient:
+                self._history.counts["users out of patience"] += 1
+            except RaftmqError as error:
+                self._history.counts[f"users {error.reason}"] += 1
+            await asyncio.sleep(self._rng.uniform(0.01, 0.1))
+
+    async def visit(self) -> None:
+        """Commit one transaction with a record in every partition."""
+        while True:
+            try:
+                transaction = await self._begin(None)
+                unit = self._unit(transaction)
+                for partition in range(self._partitions):
+                    await self._write(unit, transaction, partition)
+                await self._end(unit, transaction, commit=True)
+            except Impatient:
+                continue
+            return
+
+    async def _haunt(self, transaction: types_pb2.Transaction) -> None:
+        """It was told that it is fenced, and does not care."""
+        self._past.clear()
+        for _ in range(self._rng.choice((0, 1, 2))):
+            unit = self._unit(transaction, ", fenced")
+            with suppress(Impatient, RaftmqError):  # some partitions may have yet to hear of it
+                await self._write(unit, transaction, self._rng.randrange(self._partitions))
+                self._history.counts["writes after a fence"] += 1
+            with suppress(Impatient, RaftmqError):
+                await self._end(unit, transaction, commit=True)
+                raise AssertionError(f"T3 fencing: {unit.name} was fenced, and is committed")
+
+    async def _speak_late(self) -> None:
+        """What it once said arrives again."""
+        if self._past and self._rng.random() < self._plan.repeats:
+            select, request = self._rng.choice(self._past)
+            answer = await self._repeat(select, request)
+            if isinstance(answer, transactions_pb2.EndTransactionResponse):
+                self._history.told(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
+
+    async def _begin(self, before: types_pb2.Transaction | None) -> types_pb2.Transaction:
+        """Take the id over; `before`: only from itself."""
+        request = transactions_pb2.BeginTransactionRequest(id=self.life.id)
+        request.timeout.FromMilliseconds(self._plan.limit_ms)
+        if before is not None and self._rng.random() < 0.7:
+            request.producer_id, request.producer_epoch = before.producer_id, before.producer_epoch
+        claim, self._is_sure = self._history.taking_over(self.life.id), True
+        if self._claim is not None and request.producer_id:
+            claim.invoked = self._claim.invoked  # it goes on with what it has
+        self._claim = claim
+        answer = await self._ask(lambda node: node.transactions.BeginTransaction, request)
+        # By its producer it would be known that the call came before.
+        self._claim.may_come_again = not self._is_sure and not request.producer_id
+        self._history.took_over(self._claim, self.name, answer.producer_id, answer.producer_epoch)
+        return self._next(answer)
+
+    def _expect_reason(self, error: FencedProducer) -> None:
+        """Whoever is fenced has taken too long, or somebody else is there now."""
+        took_ms = (self._cluster.agenda.now - self._opened) / 1000
+        if self._claim is not None and took_ms < self._plan.limit_ms / 2 and self._run.is_timely:
+            self._history.fenced(self._claim, self.name, error)
+
+    def _next(self, answer: Any) -> types_pb2.Transaction:
+        """The transaction that follows, as an answer has it."""
+        self._history.told(self.name, self.life.id, answer.producer_id, answer.producer_epoch)
+        self._sequences, self._enlisted, self._is_sure, self._shunned = {}, set(), True, set()
+        return types_pb2.Transaction(
+            id=self.life.id,
+            producer_id=answer.producer_id,
+            producer_epoch=answer.producer_epoch,
+            enlisted=self.life.keeps_epoch,
+        )
+
+    # -- one transaction ---------------------------------------------------------------------------------------------
+
+    def _unit(self, transaction: types_pb2.Transaction, how: str = "") -> Unit:
+        name, self._opened = f"{self.life.id} of {self.name}{how}", self._cluster.agenda.now
+        return self._history.begins(name, transaction.producer_id, transaction.producer_epoch)
+
+    async def _transact(self, transaction: types_pb2.Transaction) -> types_pb2.Transaction:
+        """Returns the next one. Raises what the program has to begin anew for."""
+        rng, plan = self._rng, self._plan
+        unit = self._unit(transaction)
+        within = [partition for partition in range(self._partitions) if partition not in self._shunned]
+        try:
+            for _ in range(rng.randint(0, plan.writes) if within else 0):
+                partitions = rng.sample(within, rng.choice((1, 1, min(2, len(within)))))
+                await _all([self._write(unit, transaction, partition) for partition in partitions])
+            await self._work_besides(unit, transaction, within)
+            if rng.random() < 0.05:
+                await asyncio.sleep(plan.limit_ms * rng.uniform(0.5, 1.5) / 1000)
+        except FencedProducer:
+            raise
+        except (Impatient, RaftmqError) as error:
+            if rng.random() < 0.3 or (self.life.keeps_epoch and not self._enlisted):
+                raise  # what is open is aborted when the id is taken over
+            # Some do not care: what was not acknowledged may be there, or not.
+            return await self._end(unit, transaction, commit=isinstance(error, Impatient) and rng.random() < 0.3)
+        if self.life.keeps_epoch and not self._enlisted:
+            if not within:
+                raise Impatient
+            return transaction  # by the older protocol there is nothing to end
+        return await self._end(unit, transaction, commit=rng.random() < plan.commits)
+
+    async def _work_besides(self, unit: Unit, transaction: types_pb2.Transaction, within: list[int]) -> None:
+        """What belongs to the transaction beside its records, in these partitions: nothing."""
+
+    async def _write(self, unit: Unit, transaction: types_pb2.Transaction, partition: int) -> None:
+        """One batch with a sequence, or records without one, with an id or without."""
+        rng, count = self._rng, self._rng.choice((1, 1, 2))
+        place = Partition(ORDERS, partition)
+        values = [self._value() for _ in range(count)]
+        request = broker_pb2.ProduceRequest(topic=ORDERS, partition=partition, transaction=transaction)
+        request.acks = rng.choice((types_pb2.ACKS_ALL, types_pb2.ACKS_QUORUM))
+        records = [types_pb2.Record(value=value) for value in values]
+        form = "batch" if self.life.keeps_epoch else rng.choice(("batch", "batch", "named", "plain"))
+        if form == "batch":
+            sequence = self._sequences.get(partition, 0)
+            self._sequences[partition] = sequence + count
+            request.batch.CopyFrom(
+                make_batch(
+                    records,
+                    producer_id=transaction.producer_id,
+                    producer_epoch=transaction.producer_epoch,
+                    first_sequence=sequence,
+                )
+            )
+            request.batch.header.flags = FLAG_TRANSACTIONAL
+        else:
+            request.records.extend(records)
+            request.message_id = values[0].decode() if form == "named" else ""
+        oracle = self._cluster.checker.oracle
+        client = f"{unit.name} {form}" if form == "batch" else ""
+        sends = [oracle.sending(value, place, Acks.ALL, client) for value in values]
+        places = [self._history.sending(unit, send) for send in sends]
+        if self.life.keeps_epoch and partition not in self._enlisted:
+            await self._enlist(transaction, partition)
+        again = form != "plain"
+        if again:
+            self._remember(lambda node: node.broker.Produce, request)
+        answer = await self._ask(lambda node: node.broker.Produce, request, again=again, partition=partition)
+        if again and rng.random() < self._plan.repeats:
+            await self._repeat(lambda node: node.broker.Produce, request, partition=partition)
+        receipt = convert.receipt(answer.receipt, latency_us=0, attempts=1)
+        for position, at in enumerate(places):
+            self._history.stored(unit, at, RecordReceipt(receipt, position))
+
+    def _value(self) -> bytes:
+        self._number += 1
+        return f"{self.name}:{self._number}".encode() + b"." * self._rng.choice((0, 0, 0, 200))
+
+    async def _enlist(self, transaction: types_pb2.Transaction, partition: int) -> None:
+        request = transactions_pb2.EnlistRequest()
+        request.transaction.CopyFrom(transaction)
+        request.transaction.enlisted = False
+        request.partitions.add(topic=ORDERS, partition=partition)
+        await self._ask(lambda node: node.transactions.Enlist, request)
+        self._enlisted.add(partition)
+
+    # -- its end -----------------------------------------------------------------------------------------------------
+
+    async def _end(self, unit: Unit, transaction: types_pb2.Transaction, *, commit: bool) -> types_pb2.Transaction:
+        """Returns the next transaction. Raises what the program has to begin anew for."""
+        keeps = self.life.keeps_epoch and self._is_sure
+        request = transactions_pb2.EndTransactionRequest(transaction=transaction, commit=commit, keep_epoch=keeps)
+        if commit:
+            self._history.committing(unit)
+        self._remember(lambda node: node.transactions.EndTransaction, request)
+        try:
+            answer = await self._ask(lambda node: node.transactions.EndTransaction, request)
+        except TransactionAborted:
+            self._history.aborted(unit)
+            raise
+        except FencedProducer as error:
+            if error.outcome is Outcome.NOT_APPLIED:
+                self._history.aborted(unit)
+            raise
+        except Impatient:
+            if not commit or self._rng.random() < 0.5:
+                raise
+            return await self._change_mind(unit, request)
+        (self._history.committed if commit else self._history.aborted)(unit)
+        if self._rng.random() < self._plan.repeats:
+            again = await self._repeat(lambda node: node.transactions.EndTransaction, request)
+            if again is not None:
+                self._history.told(self.name, self.life.id, again.producer_id, again.producer_epoch)
+        if not keeps:
+            return self._next(answer)
+        if not commit and answer.producer_epoch != transaction.producer_epoch:
+            # It would hear so with its next transaction, which is not the one whose time has to explain it.
+            raise FencedProducer("the coordinator had aborted it before")
+        if not self._is_sure:
+            raise NotReady("a call without an answer may come late: the epoch has to be another")
+        self._enlisted = set()
+        return transaction
+
+    async def _change_mind(self, unit: Unit, request: transactions_pb2.EndTransactionRequest) -> types_pb2.Transaction:
+        """No answer said that it is committed: then rather not. That may be too late."""
+        self._history.counts["ends reversed"] += 1
+        request = transactions_pb2.EndTransactionRequest(transaction=request.transaction)
+        try:
+            answer = await self._ask(lambda node: node.transactions.EndTransaction, request)
+        except FencedProducer:
+            raise
+        except PreconditionFailed:
+            self._history.committed(unit)
+            raise
+        self._history.aborted(unit)
+        return self._next(answer)
+
+    def _remember(self, select: Callable[[Any], Any], request: Any) -> None:
+        if not self.life.keeps_epoch:
+            self._past = [*self._past[-9:], (select, request)]
+
+    # -- calls -------------------------------------------------------------------------------------------------------
+
+    def _doubt(self, partition: int | None) -> None:
+        """A call had no answer, and may count later: a write to `partition`, or another one."""
+        if partition is None:
+            self._is_sure = False
+        else:
+            self._shunned.add(partition)
+
+    async def _ask(
+        self, select: Callable[[Any], Any], request: Any, *, again: bool = True, partition: int | None = None
+    ) -> Any:
+        """Call one node after the other until one answers. `again`: a call without an answer may be repeated.
+
+        Raises what refuses it, with the outcome of all attempts, or Impatient."""
+        is_doubtful, began = False, asyncio.get_running_loop().time()
+        while True:
+            node = self._rng.choice(self._channels)
+            try:
+                return await node.call(select(node), request, timeout_ms=self._plan.timeout_ms)
+            except RaftmqError as error:
+                self._history.counts[f"transactions: {error.reason}"] += 1
+                is_doubtful |= error.outcome is not Outcome.NOT_APPLIED
+                if is_doubtful:
+                    self._doubt(partition)
+                if isinstance(error, UnknownTransaction) or not (error.retriable or isinstance(error, NotFound)):
+                    raise with_outcome(error, Outcome.UNKNOWN if is_doubtful else error.outcome) from None
+                if is_doubtful and not again:
+                    raise Impatient from None
+            if asyncio.get_running_loop().time() - began > PATIENCE_S and not self._run.is_over:
+                raise Impatient
+            await asyncio.sleep(self._rng.uniform(0.002, 0.05))
+
+    async def _repeat(self, select: Callable[[Any], Any], request: Any, partition: int | None = None) -> Any:
+        """Once more, as if the answer had been lost. None: without success, whyever."""
+        self._history.counts["calls of transactions repeated"] += 1
+        node = self._rng.choice(self._channels)
+        try:
+            return await node.call(select(node), request, timeout_ms=self._plan.timeout_ms)
+        except RaftmqError as error:
+            if error.outcome is not Outcome.NOT_APPLIED:
+                self._doubt(partition)
+            return None
+
+
+async def _all(works: list[Awaitable[None]]) -> None:
+    """Wait for all of them. Raises the first error, once all have ended."""
+    ended = await asyncio.gather(*works, return_exceptions=True)
+    for error in ended:
+        if isinstance(error, BaseException):
+            raise error

@@ -1,0 +1,126 @@
+"""The real client, over the simulated network: everything of ``raftmq.client`` but its sockets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+from random import Random
+from typing import Any, NamedTuple
+
+from raftmq.client._net.connection import Address, ConnectionPool, Load, NodeChannel
+from raftmq.client.client import Client
+from raftmq.client.retry import RetryPolicy
+from raftmq.common import grpc_status
+from raftmq.common.ids import NodeId
+from raftmq.errors import RaftmqError, Unavailable
+from raftmq.testing.sim.world.network import Network
+from raftmq.testing.sim.world.node import CLIENT_PORT, NodeProcess
+from raftmq.testing.sim.world.process import Process
+from raftmq.v1 import (
+    admin_pb2_grpc,
+    backup_pb2_grpc,
+    broker_pb2_grpc,
+    cluster_pb2_grpc,
+    exchanges_pb2_grpc,
+    groups_pb2_grpc,
+    queue_pb2_grpc,
+    transactions_pb2_grpc,
+)
+
+STREAM_DELAY_MAX_S = 0.15
+
+
+class _Method(NamedTuple):
+    """What to call, and how to read the answer."""
+
+    name: str
+    read: Callable[[bytes], Any]
+
+
+class _Methods:
+    """In place of a gRPC channel: the methods of generated stubs that are made of it are of the class above."""
+
+    def unary_unary(self, name: str, *, response_deserializer: Callable[[bytes], Any], **_: object) -> _Method:
+        return _Method(name, response_deserializer)
+
+    unary_stream = stream_stream = unary_unary
+
+
+_METHODS: Any = _Methods()
+
+
+class SimChannel(NodeChannel):
+    """A channel to one node, without gRPC."""
+
+    broker: Any = broker_pb2_grpc.BrokerStub(_METHODS)
+    admin: Any = admin_pb2_grpc.AdminStub(_METHODS)
+    backup: Any = backup_pb2_grpc.BackupStub(_METHODS)
+    cluster: Any = cluster_pb2_grpc.ClusterStub(_METHODS)
+    exchanges: Any = exchanges_pb2_grpc.ExchangesStub(_METHODS)
+    groups: Any = groups_pb2_grpc.GroupsStub(_METHODS)
+    queue: Any = queue_pb2_grpc.QueueStub(_METHODS)
+    transactions: Any = transactions_pb2_grpc.TransactionsStub(_METHODS)
+
+    def __init__(self, network: Network, process: Process, node: NodeId) -> None:
+        self._avoid_until = 0.0
+        self._network = network
+        self._process = process
+        self._node = node
+
+    @property
+    def boot(self) -> int:
+        """Of the process that answers there now; 0: none."""
+        process = self._network.find(self._node)
+        return 0 if process is None else process.info.boot
+
+    async def call(self, method: Any, request: Any, *, timeout_ms: int, load: Load | None = None) -> Any:
+        """See ``NodeChannel.call``; nothing takes longer because it is large."""
+        data = request.SerializeToString()
+
+        async def serve(target: NodeProcess) -> bytes:
+            return await target.serve_client(method.name, data, timeout_ms)
+
+        return method.read(await self._exchange(serve, timeout_ms))
+
+    async def read(self, method: Any, request: Any, *, timeout_ms: int) -> AsyncGenerator[Any, None]:
+        """See ``NodeChannel.read``. Streams that are opened together start at different times, so they see different
+        states of the cluster. The answers travel together, after the node has sent the last one."""
+        await asyncio.sleep(self._process.rng.random() * STREAM_DELAY_MAX_S)
+        answers: list[bytes] = []
+
+        async def serve(target: NodeProcess) -> bytes:
+            answers.extend(await target.serve_client_stream(method.name, request.SerializeToString()))
+            return b""
+
+        await self._exchange(serve, timeout_ms)
+        for answer in answers:
+            yield method.read(answer)
+
+    async def _exchange(self, serve: Callable[[NodeProcess], Awaitable[bytes]], timeout_ms: int) -> bytes:
+        try:
+            return await self._network.call(self._process, self._node, serve, timeout_ms / 1000)
+        except RaftmqError as error:
+            if grpc_status.is_bare(error) or (
+                isinstance(error, Unavailable) and error.message.startswith("no connection")
+            ):
+                self._failed()
+            raise
+
+    async def close(self) -> None:
+        """Nothing is open."""
+
+
+def sim_client(network: Network, process: Process, nodes: Iterable[int], rng: Random) -> Client:
+    """A ``raftmq.Client`` that lives in `process` and knows all `nodes`."""
+
+    def connect(address: Address) -> SimChannel:
+        if asyncio.get_running_loop() is not process.loop:
+            raise RuntimeError(
+                "the client of a simulated cluster works in the cluster's own event loop only: make the test a plain "
+                "function, and hand its coroutine to `cluster.run(...)`"
+            )
+        return SimChannel(network, process, NodeId(address.port - CLIENT_PORT))
+
+    pool = ConnectionPool(None, connect)
+    addresses = ",".join(f"n{node}:{CLIENT_PORT + node}" for node in nodes)
+    return Client(addresses, connect_timeout_ms=20_000, retry=RetryPolicy(rng=rng), address_map=None, pool=pool)

@@ -1,0 +1,272 @@
+"""What executes a node's rounds in place of ``replica.driver``: the same order of things, on a disk in memory.
+
+    round ──> queue ──> write (all that waits, one batch) ──> sync, after a while ──> persisted, on the loop
+
+While a sync is under way the next rounds queue up: that is the group commit. A failed write or sync ends the process.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, TypeVar
+
+from raftmq.common.ids import Generation, GroupId, LogIndex, Offset, Tick
+from raftmq.core.records.entry import LogEntry
+from raftmq.errors import DataLoss
+from raftmq.node.interfaces import (
+    BatchRow,
+    PutEntries,
+    PutReplica,
+    ReplicaRow,
+    StorageError,
+    StorageStalled,
+    Store,
+    TruncateFrom,
+    WriteOp,
+)
+from raftmq.node.replica.manager import ReplicaManager
+from raftmq.node.replica.rounds import ReadOrder, ReadResult, Round
+from raftmq.node.storage.memory import MemoryStore
+from raftmq.testing.sim.world.loop import Handle
+from raftmq.testing.sim.world.process import between
+
+T = TypeVar("T")
+
+if TYPE_CHECKING:
+    from raftmq.testing.sim.world.node import NodeProcess
+
+STALL_PAUSE_MICROS = 5_000
+SETTLE_MICROS = 50_000
+HANDOVER_MICROS = (10, 60)
+"""Until the storage thread has taken what was queued for it."""
+
+
+@dataclass(slots=True)
+class DiskSpeed:
+    """How long things take on one node's disk, in microseconds."""
+
+    sync: tuple[int, int] = (300, 3_000)
+    read: tuple[int, int] = (50, 1_000)
+    hung: bool = False
+    """A sync that begins now does not end until this is False again."""
+    full: bool = False
+    """Every write is put off until this is False again; reads go on."""
+
+
+class SimDriver:
+    """``LogReader``, and the one who runs the rounds."""
+
+    def __init__(self, process: NodeProcess, rng: Random) -> None:
+        self._process = process
+        self._store = process.node.store
+        self._speed = process.node.speed
+        self._rng = rng
+        self.trap: Callable[[str], bool] = lambda moment: False
+        """Asked between two steps of the storage thread whether the process dies here: "written", "synced"."""
+        self._replicas: ReplicaManager
+        self._round_due = False
+        self._timer: Handle | None = None
+        self._armed_for = Tick(0)
+        self._queue: list[Round] = []
+        self._is_busy = False
+        self._unsynced: list[WriteOp] = []
+        """Written, and durable with the next sync, whichever caller asks for that."""
+        self._unsettled = 0
+        self._stopped = False
+        self.syncs = 0
+        self.reads = 0
+        self.catch_ups = 0
+        """Reads for followers that are behind what is in memory."""
+
+    def start(self, replicas: ReplicaManager) -> None:
+        self._replicas = replicas
+        self.wake()
+
+    def wake(self) -> None:
+        """There is work: make a round at the end of this pass of the loop."""
+        if not self._round_due and not self._stopped:
+            self._round_due = True
+            self._process.loop.call_soon(self._run_round)
+
+    async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
+        """Batches for a reader. Raises DataLoss where what is stored cannot be read."""
+        return await self._for_reader(partial(self._store.read_batches, generation, offset, end, max_bytes))
+
+    async def read_entries(
+        self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
+    ) -> list[LogEntry]:
+        """See ``Store.read_entries``. Raises DataLoss where what is stored cannot be read."""
+        return await self._for_reader(partial(self._store.read_entries, generation, first, last, max_bytes))
+
+    async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
+        """What `work` finds in the store. Raises DataLoss where what is stored cannot be read."""
+        return await self._for_reader(partial(work, self._store))
+
+    async def _for_reader(self, work: Callable[[], T]) -> T:
+        answer = self._process.loop.create_future()
+
+        def read() -> None:
+            try:
+                found = work()
+            except StorageError as error:
+                lost = DataLoss(f"what a reader asked for cannot be read on this node: {error}")
+                self._process.post(lambda: None if answer.done() else answer.set_exception(lost))
+            else:
+                self._process.post(lambda: None if answer.done() else answer.set_result(found))
+
+        self._on_thread(between(self._rng, self._speed.read), read)
+        read_back: T = await answer
+        return read_back
+
+    # -- on the loop -------------------------------------------------------------------------------------------------
+
+    def _run_round(self) -> None:
+        self._round_due = False
+        if self._stopped:
+            return
+        made, reads = self._replicas.round()
+        if made is not None:
+            self._queue.append(made)
+            self._next()
+        for order in reads:
+            self._on_thread(between(self._rng, self._speed.read), self._read, order)
+        self._arm()
+
+    def _arm(self) -> None:
+        deadline = self._replicas.next_deadline()
+        if self._timer is not None:
+            if deadline == self._armed_for:
+                return
+            self._timer.cancel()
+        self._armed_for = deadline
+        delay = max(0, deadline - self._process.clock.tick()) / 1000
+        self._timer = self._process.loop.call_later(delay, self._tick)
+
+    def _tick(self) -> None:
+        self._timer = None
+        if self._stopped:
+            return
+        self._replicas.tick()
+        if not self._round_due:
+            self._arm()
+
+    def _persisted(self, rounds: list[Round]) -> None:
+        for done in rounds:
+            self._replicas.persisted(done)
+
+    def _unless_stopped(self, call: Callable[..., None], *args: object) -> None:
+        if not self._stopped:
+            call(*args)
+
+    def _fail(self, error: BaseException) -> None:
+        """Storage failed: never go on."""
+        if not self._stopped:
+            self._stopped = True
+            self._process.storage_failed(error)
+
+    # -- on the threads ----------------------------------------------------------------------------------------------
+
+    def _on_thread(self, delay: int, call: Callable[..., None], *args: object) -> None:
+        self._process.agenda.after(delay, self._process.on_thread, call, *args)
+
+    def _next(self) -> None:
+        """The storage thread takes whatever waits."""
+        if not self._is_busy and self._queue:
+            self._is_busy = True
+            rounds, self._queue = self._queue, []
+            self._on_thread(between(self._rng, HANDOVER_MICROS), self._write, rounds)
+
+    def _write(self, rounds: list[Round]) -> None:
+        rounds += self._queue  # what was queued before the thread got to it
+        self._queue = []
+        ops: list[WriteOp] = [op for each in rounds for op in each.ops]
+        try:
+            if ops:
+                if self._speed.full:
+                    raise StorageStalled("there is no room")
+                self._store.write(ops)
+                self._unsynced += ops
+        except StorageStalled:
+            self._on_thread(STALL_PAUSE_MICROS, self._write, rounds)
+        except StorageError as error:
+            self._process.post(self._fail, error)
+        else:
+            if self.trap("written"):
+                return
+            if any(each.must_sync for each in rounds):
+                self._on_thread(between(self._rng, self._speed.sync), self._sync, rounds)
+            else:
+                self._done(rounds)
+
+    def _sync(self, rounds: list[Round]) -> None:
+        if self._speed.hung:
+            self._on_thread(STALL_PAUSE_MICROS, self._sync, rounds)
+            return
+        try:
+            self._store.sync()
+        except StorageError as error:
+            self._process.post(self._fail, error)
+            return
+        self.syncs += 1
+        durable, self._unsynced = self._unsynced, []
+        self._process.node.durable.note(durable)
+        if self.trap("synced"):
+            return
+        self._unsettled += 1
+        self._on_thread(SETTLE_MICROS, self._settle, self._unsettled)
+        self._done(rounds)
+
+    def _settle(self, number: int) -> None:
+        if number == self._unsettled and not self._is_busy and not self._stopped:
+            try:
+                self._store.settle()
+            except StorageError as error:
+                self._process.post(self._fail, error)
+
+    def _done(self, rounds: list[Round]) -> None:
+        self._is_busy = False
+        self._process.post(self._unless_stopped, self._persisted, rounds)
+        self._next()
+
+    def _read(self, order: ReadOrder) -> None:
+        self.reads += 1
+        self.catch_ups += order.reader is not None
+        try:
+            entries = self._store.read_entries(order.generation, order.first, order.last, order.max_bytes)
+        except StorageError as error:
+            self._process.post(self._unless_stopped, self._replicas.read_failed, order, str(error))
+        else:
+            self._process.post(self._unless_stopped, self._replicas.read_done, ReadResult(order, tuple(entries)))
+
+
+class DurableState:
+    """What one disk has promised, as seen by its writer: an independent account, for invariants."""
+
+    def __init__(self) -> None:
+        self.rows: dict[GroupId, ReplicaRow] = {}
+        self.last: dict[int, LogIndex] = {}
+        """Last durable log index, by replica generation."""
+
+    def note(self, ops: list[WriteOp]) -> None:
+        """`ops` have become durable."""
+        for op in ops:
+            match op:
+                case PutReplica(row):
+                    self.rows[row.group] = row
+                case PutEntries(generation, entries):
+                    self.last[generation] = entries[-1].index
+                case TruncateFrom(generation, index, _):
+                    self.last[generation] = min(self.last.get(generation, LogIndex(0)), LogIndex(index - 1))
+
+    def reread(self, store: MemoryStore) -> None:
+        """A process has opened the disk: what it found is what there is."""
+        self.rows = {row.group: row for row in store.replicas()}
+        self.last = {}
+        for row in self.rows.values():
+            with suppress(StorageError):  # what lies behind damage is as good as gone
+                for entry in store.scan_headers(row.generation, row.raft_start):
+                    self.last[row.generation] = entry.index

@@ -1,0 +1,451 @@
+"""The network: streams of frames between nodes, and calls to them.
+
+A link has a direction, and each direction its own connections, as in production: node i sends to j on streams that i
+opened. A link can be *cut* in three ways:
+
+    DROP     a black hole: what is sent is lost, and the connection with it, once one end notices
+    HOLD     nothing arrives, but nothing is lost: it comes late, in order, when the link is healed
+    REFUSE   a proxy in between closes everything: dials are refused, which looks like the death of the other process
+
+Streams are TCP: in order, and a loss ends the stream. A seed may ask for *unruly* messages on top: lost without an end
+of the stream, doubled, overtaken, or delivered long after. Production promises none of that; the core survives it. A
+call is one request and one answer, either of which may be lost.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field, replace
+from enum import Enum
+from random import Random
+from typing import TYPE_CHECKING
+
+from raftmq.common import grpc_status
+from raftmq.common.ids import NodeId
+from raftmq.errors import Outcome, RaftmqError, Unavailable
+from raftmq.node.interfaces import Frame
+from raftmq.testing.sim.world.loop import Handle
+from raftmq.testing.sim.world.process import Process, between
+
+if TYPE_CHECKING:
+    import asyncio
+
+    from raftmq.testing.sim.world.cluster import SimCluster
+    from raftmq.testing.sim.world.links import Dialer
+    from raftmq.testing.sim.world.node import NodeProcess
+
+
+class Cut(Enum):
+    """How a link is cut. See the module docstring."""
+
+    DROP = "drop"
+    HOLD = "hold"
+    REFUSE = "refuse"
+
+
+SILENT = (Cut.DROP, Cut.HOLD)
+"""Nobody is told."""
+
+
+@dataclass(slots=True)
+class NetworkConditions:
+    """How the network is. Times in microseconds; odds are per message."""
+
+    latency: tuple[int, int] = (100, 1_500)
+    call_loss: float = 0.0
+    """Requests, and answers, that vanish."""
+    lost: float = 0.0
+    doubled: float = 0.0
+    overtaken: float = 0.0
+    stale: float = 0.0
+    """Delivered again, up to ``stale_micros`` later, whatever has happened to the stream since."""
+    stale_micros: int = 3_000_000
+
+    @property
+    def is_unruly(self) -> bool:
+        return bool(self.lost or self.doubled or self.overtaken or self.stale)
+
+    @property
+    def goes_wrong(self) -> bool:
+        return self.is_unruly or bool(self.call_loss)
+
+    def __str__(self) -> str:
+        odds = {"lost": self.lost, "twice": self.doubled, "overtaken": self.overtaken, "stale": self.stale}
+        shares = [f"{name} {share:.0%}" for name, share in odds.items() if share]
+        return (
+            f"of the messages between nodes: {', '.join(shares) or 'none lost'}; of the calls lost {self.call_loss:.0%}"
+        )
+
+    def calm(self) -> None:
+        """From now on nothing goes wrong."""
+        self.call_loss = self.lost = self.doubled = self.overtaken = self.stale = 0.0
+
+
+KEEPALIVE_MICROS = (1_300_000, 2_300_000)
+"""How long a dead connection goes unnoticed."""
+
+
+@dataclass(slots=True, eq=False)
+class Stream:
+    """One accepted connection of one channel, with what is held back on it."""
+
+    dialer: Dialer
+    target: NodeProcess
+    last_arrival: int = 0
+    held: list[Frame] = field(default_factory=list)
+    is_open: bool = True
+
+    @property
+    def link(self) -> tuple[int, int]:
+        return self.dialer.source.number, self.target.number
+
+
+class Network:
+    """Who reaches whom. Numbers are nodes' and clients'."""
+
+    def __init__(self, cluster: SimCluster) -> None:
+        self.conditions = replace(cluster.plan.conditions, call_loss=0.0)
+        self.delivered = 0
+        self.refusals: Counter[str] = Counter()
+        """How calls to nodes failed, by reason."""
+        self.transfers: Counter[str] = Counter()
+        """What became of snapshots on their way."""
+        self._cluster = cluster
+        self._agenda = cluster.agenda
+        self._rng = Random(f"network {cluster.plan.seed}")
+        self._cuts: dict[tuple[int, int], Cut] = {}
+        self._streams: dict[tuple[int, int], list[Stream]] = {}
+        self._limbo: dict[tuple[int, int], list[Stream]] = {}
+        """Streams that have ended while something is held on them: it arrives late, when it is not expected any more.
+        """
+        self.unanswered: dict[Call, None] = {}
+        """Calls whose request or answer was lost."""
+
+    def find(self, number: int) -> NodeProcess | None:
+        """The process that runs on a node."""
+        node = self._cluster.nodes.get(number)
+        return None if node is None else node.process
+
+    # -- faults ------------------------------------------------------------------------------------------------------
+
+    def cut(self, source: int, target: int, how: Cut) -> None:
+        """Cut the link from `source` to `target`, one way."""
+        self._cuts[source, target] = how
+        for stream in self._streams.get((source, target), []):
+            if how is Cut.REFUSE:
+                self.end(stream)
+            else:
+                self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._keepalive, stream, how)
+
+    def heal(self, source: int, target: int) -> None:
+        """End the cut of one link: what was held arrives, a stream that has lost something ends."""
+        how = self._cuts.pop((source, target), None)
+        streams = list(self._streams.get((source, target), []))
+        for stream in [*self._limbo.pop((source, target), []), *streams]:
+            if how is Cut.DROP:
+                self.end(stream)
+            held, stream.held = stream.held, []
+            for frame in held:
+                self._send(stream, frame)
+
+    def heal_all(self) -> None:
+        """Every link is whole again, and connections on which something was lost are reset."""
+        for source, target in sorted(self._cuts):
+            self.heal(source, target)
+        for call in list(self.unanswered):
+            call.broken()
+
+    def is_cut(self, source: int, target: int) -> Cut | None:
+        return self._cuts.get((source, target))
+
+    @property
+    def cuts(self) -> dict[tuple[int, int], Cut]:
+        return dict(sorted(self._cuts.items()))
+
+    def reset_all(self) -> None:
+        for _, streams in sorted(self._streams.items()):
+            for stream in list(streams):
+                self.end(stream)
+
+    def _keepalive(self, stream: Stream, how: Cut) -> None:
+        if self._cuts.get(stream.link) is how:
+            self._end(stream)
+
+    def died(self, process: NodeProcess, silently: bool) -> None:
+        """`process` is gone. Its peers notice by a reset, or (`silently`: the machine is gone too) by keepalive."""
+        for (source, target), streams in sorted(self._streams.items()):
+            for stream in list(streams):
+                if target == process.number and (silently or (source, target) in self._cuts):
+                    self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._end, stream)
+                elif target == process.number:
+                    self.end(stream)
+                elif source == process.number:
+                    streams.remove(stream)  # what it sent before is on its way; its end needs no notice
+
+    def stopped(self, process: NodeProcess) -> None:
+        """`process` was stopped: pings to it stay unanswered."""
+        for (_, target), streams in sorted(self._streams.items()):
+            for stream in streams:
+                if target == process.number:
+                    self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._still_stopped, stream)
+
+    def _still_stopped(self, stream: Stream) -> None:
+        if stream.target.is_paused and stream.target.is_alive:
+            self._end(stream)
+
+    # -- streams -----------------------------------------------------------------------------------------------------
+
+    def delay(self) -> int:
+        """One way, for one message."""
+        return between(self._rng, self.conditions.latency)
+
+    def later(self, call: Callable[..., None], *arguments: object) -> None:
+        """Something arrives after one way."""
+        self._agenda.after(self.delay(), call, *arguments)
+
+    def dial(self, dialer: Dialer, attempt: int) -> None:
+        self.later(self._dialled, dialer, attempt)
+
+    def _dialled(self, dialer: Dialer, attempt: int) -> None:
+        how = self._cuts.get((dialer.source.number, dialer.node))
+        if how in SILENT:
+            return  # the dialer loses patience
+        process = self.find(dialer.node)
+        if how is Cut.REFUSE or process is None or not process.listens_at(dialer.port):
+            self.later(dialer.source.post, dialer.refused, attempt)
+        else:
+            process.post(self._greeted, dialer, attempt, process)
+
+    def _greeted(self, dialer: Dialer, attempt: int, process: NodeProcess) -> None:
+        """On the target's loop: its listener reads the hello."""
+        stream = Stream(dialer, process)
+        if process.assembly is not None and dialer.source.is_alive and process.accept(stream):
+            self.later(self._answered, dialer, attempt, stream)
+        else:
+            self.later(dialer.source.post, dialer.refused, attempt)
+
+    def _answered(self, dialer: Dialer, attempt: int, stream: Stream) -> None:
+        if stream.link not in self._cuts and stream.target.is_alive:
+            dialer.source.post(dialer.accepted, attempt, stream)
+
+    def opened(self, stream: Stream) -> None:
+        self._streams.setdefault(stream.link, []).append(stream)
+        if not stream.target.is_alive:
+            self.end(stream)
+        elif stream.target.is_paused:
+            self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._still_stopped, stream)
+        elif (how := self._cuts.get(stream.link)) is not None:
+            self._agenda.after(self._rng.randint(*KEEPALIVE_MICROS), self._keepalive, stream, how)
+
+    def end(self, stream: Stream) -> None:
+        """The connection breaks, and the dialer hears of it."""
+        self.later(self._end, stream)
+
+    def _end(self, stream: Stream) -> None:
+        if stream.is_open:
+            stream.is_open = False
+            streams = self._streams.get(stream.link, [])
+            if stream in streams:
+                streams.remove(stream)
+            if stream.held:
+                self._limbo.setdefault(stream.link, []).append(stream)
+            stream.dialer.source.post(stream.dialer.ended, stream)
+
+    def send(self, stream: Stream, frame: Frame) -> None:
+        self._cluster.checker.sent(stream.dialer.source, frame)
+        if self.conditions.is_unruly:
+            self._send_unruly(stream, frame)
+        else:
+            self._send(stream, frame)
+
+    def _send(self, stream: Stream, frame: Frame) -> None:
+        arrival = max(stream.last_arrival, self._agenda.now + self.delay())
+        stream.last_arrival = arrival
+        self._agenda.after(arrival - self._agenda.now, self._arrived, stream, frame)
+
+    def _send_unruly(self, stream: Stream, frame: Frame) -> None:
+        rng, conditions = self._rng, self.conditions
+        parts = [frame]
+        if len(frame.messages) > 1:
+            parts = [Frame(frame.heartbeat, frame.heartbeat_ack, (), frame.notices)] if frame.heartbeat else []
+            parts += [Frame(messages=(message,)) for message in frame.messages]
+        for part in parts:
+            if rng.random() < conditions.stale:
+                self._agenda.after(rng.randint(1_000, conditions.stale_micros), self._arrived_late, stream, part)
+            if rng.random() < conditions.lost:
+                continue
+            if rng.random() < conditions.doubled:
+                self.later(self._arrived, stream, part)
+            if rng.random() < conditions.overtaken:
+                self._agenda.after(self.delay() + rng.randint(0, 20_000), self._arrived, stream, part)
+            else:
+                self._send(stream, part)
+
+    def _arrived(self, stream: Stream, frame: Frame) -> None:
+        how = self._cuts.get(stream.link)
+        if how is Cut.HOLD or stream.held:
+            stream.held.append(frame)
+        elif how is None and stream.target.takes(stream):
+            self._deliver(stream, frame)
+
+    def _arrived_late(self, stream: Stream, frame: Frame) -> None:
+        if stream.link not in self._cuts:
+            self._deliver(stream, frame)
+
+    def _deliver(self, stream: Stream, frame: Frame) -> None:
+        target = stream.target
+        if target.is_alive:
+            self.delivered += 1
+            frame = self._cluster.arrives(stream.dialer.source, target, stream.dialer.channel, frame)
+            target.post(target.core.on_frame, stream.dialer.source.info, frame)
+
+    def probe(self, dialer: Dialer) -> None:
+        """Is the process at the other end gone? Only a refusal is a proof; see ``transport.probe``."""
+        self._agenda.after(2 * self.delay(), self._probed, dialer)
+
+    def _probed(self, dialer: Dialer) -> None:
+        how = self._cuts.get((dialer.source.number, dialer.node))
+        gone = how is Cut.REFUSE or (how is None and self.find(dialer.node) is None)
+        dialer.source.post(dialer.probed, gone)
+
+    # -- calls -------------------------------------------------------------------------------------------------------
+
+    async def call(
+        self,
+        source: Process,
+        node: NodeId,
+        serve: Callable[[NodeProcess], Awaitable[bytes]],
+        timeout_s: float,
+    ) -> bytes:
+        """One request and its answer. Raises RaftmqError as gRPC's statuses would be read."""
+        return await Call(self, source, node, serve, timeout_s).run()
+
+
+CONNECT_MICROS = 1_000_000
+"""How long a connection attempt waits for an answer."""
+
+
+class Call:
+    """One request on its way to a node, and back."""
+
+    def __init__(
+        self,
+        network: Network,
+        source: Process,
+        node: NodeId,
+        serve: Callable[[NodeProcess], Awaitable[bytes]],
+        timeout_s: float,
+    ) -> None:
+        self._network = network
+        self._agenda = network._agenda
+        self._rng = network._rng
+        self._source = source
+        self._link = (source.number, int(node))
+        self._node = node
+        self._serve = serve
+        self._timeout_s = timeout_s
+        self._answer: asyncio.Future[bytes] = source.loop.create_future()
+        self._task: asyncio.Task[None] | None = None
+        self._target: NodeProcess | None = None
+        self._patience: Handle | None = None
+        """Of the target: the request names its deadline."""
+
+    async def run(self) -> bytes:
+        loop = self._source.loop
+        timer = loop.call_later(self._timeout_s, self._end, grpc_status.decode("DEADLINE_EXCEEDED", "no answer", ()))
+        cut = self._network.is_cut(*self._link)
+        if cut in SILENT and self._rng.random() < 0.5:
+            # The connection is known to be dead already.
+            delay = min(CONNECT_MICROS, int(self._timeout_s * 900_000))
+            self._agenda.after(delay, self._source.post, self._end, self._unconnected())
+        elif not self._is_lost() and cut not in SILENT:
+            self._network.later(self._arrive)
+        else:
+            self.lost()
+        try:
+            return await self._answer
+        finally:
+            timer.cancel()
+            self._network.unanswered.pop(self, None)
+            if self._task is not None and not self._task.done():
+                # The stream is reset, and the other side's handler cancelled.
+                self._network.later(self._cancel)
+
+    def _is_lost(self) -> bool:
+        return self._rng.random() < self._network.conditions.call_loss
+
+    def lost(self) -> None:
+        """No answer will come, and the caller does not learn that until everything is mended."""
+        if not self._answer.done():
+            self._network.unanswered[self] = None
+
+    def _end(self, result: bytes | RaftmqError) -> None:
+        """The caller is answered, one way or another; the first answer counts."""
+        if self._answer.done():
+            return
+        if isinstance(result, RaftmqError):
+            self._answer.set_exception(result)
+        else:
+            self._answer.set_result(result)
+
+    def _unconnected(self) -> RaftmqError:
+        return Unavailable(f"no connection to node {self._node}", outcome=Outcome.NOT_APPLIED)
+
+    def _arrive(self) -> None:
+        cut = self._network.is_cut(*self._link)
+        process = self._network.find(self._node)
+        if cut in SILENT:
+            self.lost()
+        elif cut is Cut.REFUSE or process is None:
+            self._network.later(self._source.post, self._end, self._unconnected())
+        else:
+            self._network.delivered += 1
+            self._target = process
+            process.calls[self] = None
+            process.post(self._start, process)
+
+    def _start(self, target: NodeProcess) -> None:
+        self._task = target.loop.create_task(self._work(target))
+        self._patience = target.loop.call_later(self._timeout_s, self._cancel)
+
+    def _cancel(self) -> None:
+        if self._target is not None and self._task is not None and self._target.is_alive:
+            self._target.loop.call_soon(self._task.cancel)
+
+    async def _work(self, target: NodeProcess) -> None:
+        try:
+            data = await self._serve(target)
+        except RaftmqError as error:
+            self._network.refusals[error.reason] += 1
+            wire = grpc_status.encode(error)
+            self._reply(grpc_status.decode(wire.code, wire.message, wire.trailers))
+        except Exception as bug:  # noqa: BLE001  an unhandled error in a call is a finding
+            target.loop.failures.append(bug)
+        else:
+            self._reply(data)
+        finally:
+            target.calls.pop(self, None)
+            if self._patience is not None:
+                self._patience.cancel()
+
+    def _reply(self, result: bytes | RaftmqError) -> None:
+        if self._is_lost():
+            self.lost()
+        else:
+            self._network.later(self._returned, result)
+
+    def _returned(self, result: bytes | RaftmqError) -> None:
+        if self._network.is_cut(*self._link) is None:
+            self._network.delivered += 1
+            self._source.post(self._end, result)
+        else:
+            self.lost()
+
+    def broken(self) -> None:
+        """The process that works on it has died."""
+        if self._network.is_cut(*self._link) is None:
+            reset = grpc_status.decode("UNAVAILABLE", "the connection was reset", ())
+            self._network.later(self._source.post, self._end, reset)
+        else:
+            self.lost()

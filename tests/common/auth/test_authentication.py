@@ -1,0 +1,235 @@
+"""Credentials of all kinds, with the metadata's own users."""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections.abc import Sequence
+
+import pytest
+
+from raftmq.common.auth import authentication
+from raftmq.common.auth.authentication import Authenticator
+from raftmq.common.auth.scram import ClientExchange, make_verifiers
+from raftmq.common.auth.sessions import COOKIE_LIFETIME_S, LIFETIME_S, PROVEN_S, SessionKind
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.core.metadata.users import UserEvent, delete_user, end_session, set_user
+from raftmq.errors import NotReady, Overloaded, Unauthenticated
+
+HERE, THERE = "10.0.0.1", "10.0.0.2"
+RIGHT, OTHER = make_verifiers("right"), make_verifiers("other")
+
+
+class Cluster:
+    """Users, and nodes that know them."""
+
+    def __init__(self) -> None:
+        self.image = MetadataImage()
+        self.now = 1_800_000_000.0
+
+    def node(self) -> Authenticator:
+        return Authenticator(lambda: self.image.users, "cluster", clock=lambda: self.now)
+
+    def apply(self, events: Sequence[UserEvent]) -> None:
+        for event in events:
+            self.image = self.image.replay(event)
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    made = Cluster()
+    made.apply(set_user(made.image, "billing", RIGHT, b"secret"))
+    return made
+
+
+def sign_in(node: Authenticator, name: str = "billing", password: str = "right", address: str = HERE) -> str:
+    """The ``authorization`` for later calls."""
+    client = ClientExchange("SCRAM-SHA-256", name, password)
+    challenge, finish = node.begin("SCRAM-SHA-256", client.first(), address)
+    signature, signed_in = finish(client.proof(challenge))
+    client.finish(signature)
+    return f"Bearer {signed_in.token}"
+
+
+async def name(node: Authenticator, authorization: str, address: str = HERE, *, is_encrypted: bool = True) -> str:
+    return (await node.identify(authorization, address, is_encrypted=is_encrypted)).name
+
+
+def basic(text: str) -> str:
+    return "Basic " + base64.b64encode(text.encode()).decode()
+
+
+async def test_a_session_holds_at_every_node_until_the_password_changes(cluster: Cluster) -> None:
+    first, second = cluster.node(), cluster.node()
+    session = sign_in(first)
+    assert [await name(node, session) for node in (first, second, cluster.node())] == ["billing"] * 3
+    cluster.apply(set_user(cluster.image, "stranger", OTHER, b""))
+    assert await name(first, session) == "billing"
+    cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
+    for node in (first, cluster.node()):
+        assert node.recall(session) is None
+        with pytest.raises(Unauthenticated, match="another password"):
+            await name(node, session)
+
+
+async def test_a_session_from_a_password_ends_when_the_password_changes(cluster: Cluster) -> None:
+    node = cluster.node()
+    with pytest.raises(Unauthenticated, match="over TLS only"):
+        await node.sign_in_by_password(b"billing:right", HERE, is_encrypted=False)
+    with pytest.raises(Unauthenticated, match="is wrong"):
+        await node.sign_in_by_password(b"billing:other", HERE, is_encrypted=True)
+    session = f"Bearer {(await node.sign_in_by_password(b'billing:right', HERE, is_encrypted=True)).token}"
+    assert await name(cluster.node(), session) == "billing"
+    cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
+    with pytest.raises(Unauthenticated, match="another password"):
+        await name(node, session)
+
+
+async def test_a_session_ends_with_its_user_and_no_other_user_of_that_name_gets_it(cluster: Cluster) -> None:
+    node = cluster.node()
+    session = sign_in(node)
+    cluster.apply(delete_user(cluster.image, "billing"))
+    with pytest.raises(Unauthenticated, match="deleted"):
+        await name(node, session)
+    cluster.apply(set_user(cluster.image, "billing", OTHER, b""))
+    with pytest.raises(Unauthenticated):
+        await name(node, session)
+
+
+async def test_a_logout_ends_one_session_at_every_node(cluster: Cluster) -> None:
+    node, other = cluster.node(), cluster.node()
+    first = sign_in(node)
+    cluster.now += 1
+    second = sign_in(node)
+    assert [await name(one, first) for one in (node, other)] == ["billing"] * 2
+    session = node.session(first.removeprefix("Bearer "))
+    cluster.apply(end_session(cluster.image, session.name, session.expires_s, int(cluster.now)))
+    for one in (node, other, cluster.node()):
+        with pytest.raises(Unauthenticated, match="logged out"):
+            await name(one, first)
+        assert await name(one, second) == "billing"
+
+
+async def test_who_logs_out_and_in_again_at_once_has_a_session(cluster: Cluster) -> None:
+    node = cluster.node()
+    for _ in range(3):
+        session = sign_in(node)
+        assert await name(node, session) == "billing"
+        known = node.session(session.removeprefix("Bearer "))
+        cluster.apply(end_session(cluster.image, known.name, known.expires_s, int(cluster.now)))
+
+
+async def test_only_a_new_session_shows_that_its_user_knows_the_password(cluster: Cluster) -> None:
+    """And none of a browser."""
+    node = cluster.node()
+
+    async def proven_s(authorization: str) -> float:
+        return (await node.identify(authorization, HERE, is_encrypted=True)).proven_until_s - cluster.now
+
+    in_browser = await node.sign_in_by_password(b"billing:right", HERE, is_encrypted=True, lifetime_s=COOKIE_LIFETIME_S)
+    assert await proven_s(f"Bearer {in_browser.token}") == 0
+    assert await proven_s(sign_in(node)) == PROVEN_S
+    assert await proven_s(basic("billing:right")) == math.inf
+
+
+async def test_a_session_expires(cluster: Cluster) -> None:
+    node = cluster.node()
+    session = sign_in(node)
+    cluster.now += LIFETIME_S - 1
+    assert await name(node, session) == "billing"
+    cluster.now += 1
+    assert node.recall(session) is None
+    with pytest.raises(Unauthenticated, match="expired"):
+        await name(node, session)
+
+
+async def test_a_node_that_is_behind_believes_a_session_of_a_new_password(cluster: Cluster) -> None:
+    behind, image = cluster.node(), cluster.image
+    cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
+    session = sign_in(cluster.node(), password="other")
+    cluster.image = image
+    assert await name(behind, session) == "billing"
+    cluster.image = MetadataImage()
+    with pytest.raises(NotReady):
+        await name(cluster.node(), session)
+
+
+async def test_a_session_by_certificate_is_bound_to_no_user(cluster: Cluster) -> None:
+    node = cluster.node()
+    session = f"Bearer {node.sign_in(SessionKind.CERTIFICATE, 'admin').token}"
+    cluster.apply(set_user(cluster.image, "other", OTHER, b""))
+    assert await name(cluster.node(), session) == "admin"
+
+
+async def test_a_password_with_each_call_is_hashed_once(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    checks: list[str] = []
+    matches = authentication.matches
+    monkeypatch.setattr(authentication, "matches", lambda *given: checks.append("") or matches(*given))
+    node = cluster.node()
+    with pytest.raises(Unauthenticated, match="TLS"):
+        await name(node, basic("billing:right"), is_encrypted=False)
+    assert [await name(node, basic("billing:right")) for _ in range(3)] == ["billing"] * 3
+    assert len(checks) == 1
+    assert "right" not in repr(node._known) + str(node._known.keys())
+    assert basic("billing:right") not in node._known
+    cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
+    with pytest.raises(Unauthenticated, match="name or the password"):
+        await name(node, basic("billing:right"))
+
+
+async def test_an_unknown_user_is_refused_like_a_wrong_password(cluster: Cluster) -> None:
+    node, told = cluster.node(), set()
+    for user, password in (("billing", "wrong"), ("nobody", "wrong")):
+        with pytest.raises(Unauthenticated) as refusal:
+            sign_in(node, user, password)
+        told.add(str(refusal.value))
+        with pytest.raises(Unauthenticated) as refusal:
+            await name(node, basic(f"{user}:{password}"))
+        told.add(str(refusal.value))
+    assert len(told) == 1
+
+
+async def test_guessing_is_slowed_down_whichever_way_it_comes(cluster: Cluster) -> None:
+    node = cluster.node()
+    for number in range(5):
+        with pytest.raises(Unauthenticated):
+            sign_in(node, password="wrong")
+        with pytest.raises(Unauthenticated):
+            await name(node, basic(f"billing:wrong {number}"))
+    with pytest.raises(Overloaded):
+        sign_in(node)
+    with pytest.raises(Overloaded):
+        await name(node, basic("billing:right"))
+    assert sign_in(node, address=THERE)
+
+
+async def test_an_old_password_that_is_sent_again_and_again_locks_nobody_out(cluster: Cluster) -> None:
+    """As a browser does, or a job whose password was changed."""
+    node = cluster.node()
+    for _ in range(100):
+        with pytest.raises(Unauthenticated, match="is wrong"):
+            await name(node, basic("billing:other"))
+    assert await name(node, basic("billing:right")) == "billing"
+    cluster.apply(set_user(cluster.image, "billing", OTHER, b"", is_known=True))
+    assert await name(node, basic("billing:other")) == "billing"
+
+
+@pytest.mark.parametrize(
+    "authorization",
+    ["", "Bearer", "Bearer x", "Bearer rmq1.AAAA", "Basic", "Basic %", "Basic Og", "Digest x", "é", "Basic YQ=="],
+)
+async def test_what_is_no_credential(cluster: Cluster, authorization: str) -> None:
+    with pytest.raises(Unauthenticated):
+        await name(cluster.node(), authorization)
+
+
+async def test_a_wrong_password_is_noted_whichever_way_it_comes(cluster: Cluster) -> None:
+    node, noted = cluster.node(), []
+    node.note_failure = lambda *failure: noted.append(failure)
+    with pytest.raises(Unauthenticated):
+        sign_in(node, "nobody")
+    with pytest.raises(Unauthenticated):
+        await name(node, basic("billing:wrong"), THERE)
+    with pytest.raises(Unauthenticated):
+        await node.sign_in_by_password(b"billing:wrong", HERE, is_encrypted=True)
+    assert noted == [("nobody", HERE), ("billing", THERE), ("billing", HERE)]

@@ -1,0 +1,56 @@
+from __future__ import annotations
+
+import pytest
+
+from raftmq.common.auth.guessing import GuessLimits, network_of
+from raftmq.errors import Overloaded
+
+
+class Guesses:
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.limits = GuessLimits(lambda: self.now)
+
+    def fail(self, user: str, address: str) -> bool:
+        """Guess a password; whether it was looked at."""
+        try:
+            self.limits.check(user, address)
+        except Overloaded:
+            return False
+        self.limits.failed(user, address)
+        return True
+
+
+def test_one_machine_that_guesses_keeps_nobody_else_out() -> None:
+    guesses = Guesses()
+    seen = sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000))
+    assert seen == 10
+    guesses.limits.check("billing", "10.0.0.2")
+    guesses.now += 3600
+    assert sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000)) == 10
+    guesses.now += 10
+    assert sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000)) == 2
+
+
+def test_many_machines_that_guess_one_password_are_slowed_down_and_the_user_is_not() -> None:
+    guesses = Guesses()
+    guesses.limits.succeeded("billing", "10.9.9.9")
+    assert sum(guesses.fail("billing", f"10.0.{n // 250}.{n % 250}") for n in range(1000)) == 50
+    guesses.limits.check("billing", "10.9.9.9")
+    guesses.limits.check("other", "10.8.8.8")
+    with pytest.raises(Overloaded, match="in 1 s"):
+        guesses.limits.check("billing", "10.8.8.8")
+    guesses.now += 0.5
+    guesses.limits.check("billing", "10.8.8.8")
+
+
+def test_a_known_user_can_be_guessed_no_faster() -> None:
+    guesses = Guesses()
+    guesses.limits.succeeded("billing", "10.0.0.1")
+    assert sum(guesses.fail("billing", "10.0.0.1") for _ in range(1000)) == 10
+
+
+def test_a_network_of_ipv6_counts_as_one_address() -> None:
+    assert network_of("2001:db8::1") == network_of("2001:db8::ffff:1") != network_of("2001:db8:0:1::1")
+    assert network_of("::ffff:10.0.0.1") == network_of("10.0.0.1") == "10.0.0.1"
+    assert network_of("unix:/x") == "unix:/x"

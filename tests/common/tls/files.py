@@ -1,0 +1,31 @@
+"""Certificates for tests: an authority, and what it signs, written as a node or a client would find them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from raftmq.common.tls import NodeFiles, any_node_name, node_name
+from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.pem import Pems
+
+CLUSTER = "cluster-a"
+
+
+def node_pems(authority: Authority, node: int, cluster: str = CLUSTER) -> Pems:
+    names = (node_name(node, cluster), any_node_name(cluster), "localhost", "127.0.0.1")
+    return authority.issue(f"node {node}", names, Use.NODE)
+
+
+def write_node(folder: Path, pems: Pems, roots: bytes | None = None) -> NodeFiles:
+    """`roots`: whom the node trusts; None: who has signed its own certificate."""
+    files = NodeFiles(folder / "ca.pem", folder / "node.pem", folder / "node.key")
+    files.roots.write_bytes(pems.roots if roots is None else roots)
+    files.key.write_bytes(pems.key)
+    files.certificate.write_bytes(pems.certificate)
+    return files
+
+
+def write_client(file: Path, authority: Authority, name: str = "alice") -> Path:
+    pems = authority.issue(name, (), Use.CLIENT)
+    file.write_bytes(pems.key + pems.certificate + pems.roots)
+    return file

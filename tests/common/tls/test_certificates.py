@@ -1,0 +1,144 @@
+"""What is said of files that cannot be used, and what a certificate stands for."""
+
+from __future__ import annotations
+
+import datetime as dt
+import os
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
+
+from raftmq.common.tls import Tls, node_name
+from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.certificates import check_pair, parse
+from raftmq.common.tls.client import Credentials
+from raftmq.common.tls.node import NodeTls, read_files
+from raftmq.common.tls.pem import CertificateError, Pems
+from raftmq.config.certificates import write
+
+from .files import CLUSTER, node_pems, write_client, write_node
+
+
+@pytest.fixture(scope="module")
+def authority() -> Authority:
+    return Authority.create("tests")
+
+
+def test_a_certificate_tells_for_whom_and_until_when(authority: Authority) -> None:
+    found = parse(node_pems(authority, 7).certificate, "node.pem")
+    assert (found.subject, found.issuer, found.is_ca, found.can_serve, found.can_dial) == (
+        "node 7", "tests", False, True, True,
+    )  # fmt: skip
+    assert node_name(7, CLUSTER) in found.names
+    assert found.problem() == ""
+    assert "expired on" in found.problem(found.not_after + dt.timedelta(minutes=1))
+    assert "not valid before" in found.problem(found.not_before - dt.timedelta(minutes=1))
+
+
+def test_an_authority_is_loaded_by_its_key_whichever_others_are_trusted(authority: Authority, tmp_path: Path) -> None:
+    other = Authority.create("other")
+    (tmp_path / "ca.pem").write_bytes(other.certificate + authority.certificate)
+    (tmp_path / "ca.key").write_bytes(authority.key)
+    loaded = Authority.load(tmp_path / "ca.pem", tmp_path / "ca.key")
+    assert loaded.certificate == authority.certificate
+    (tmp_path / "ca.pem").write_bytes(other.certificate)
+    with pytest.raises(CertificateError, match="none of the certificates"):
+        Authority.load(tmp_path / "ca.pem", tmp_path / "ca.key")
+
+
+def _locked(key: bytes) -> bytes:
+    secret = serialization.BestAvailableEncryption(b"secret")
+    loaded = serialization.load_pem_private_key(key, None)
+    return loaded.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, secret)
+
+
+def test_what_is_wrong_with_a_key_or_certificate_is_said_with_its_file(authority: Authority) -> None:
+    good, other = (authority.issue("a", (), Use.CLIENT) for _ in range(2))
+    expired = authority.issue("a", (), Use.CLIENT, days=-0.01)
+    cases = {
+        "belongs to another certificate": Pems(b"", good.certificate, other.key),
+        "locked by a password": Pems(b"", good.certificate, _locked(good.key)),
+        "holds no private key": Pems(b"", good.certificate, good.certificate),
+        "holds no certificate": Pems(b"", b"\xff\xfenothing", good.key),
+        "it expired on": expired,
+    }
+    for said, pems in cases.items():
+        with pytest.raises(CertificateError, match=said) as refusal:
+            check_pair(pems, "a.pem", "a.key")
+        assert "a.pem" in str(refusal.value) or "a.key" in str(refusal.value)
+
+
+def test_a_node_refuses_the_certificate_of_another(authority: Authority, tmp_path: Path) -> None:
+    files = write_node(tmp_path, node_pems(authority, 2))
+    assert NodeTls(files, 2, CLUSTER).version == 1
+    with pytest.raises(CertificateError, match="is not that of node 1"):
+        NodeTls(files, 1, CLUSTER)
+    with pytest.raises(CertificateError, match="is not that of node 2"):
+        NodeTls(files, 2, "another-cluster")
+
+
+def test_a_node_cannot_use_a_clients_certificate(authority: Authority, tmp_path: Path) -> None:
+    files = write_node(tmp_path, authority.issue("node 1", (node_name(1, CLUSTER),), Use.CLIENT))
+    with pytest.raises(CertificateError, match="serverAuth and clientAuth"):
+        read_files(files)
+
+
+def test_a_node_refuses_a_key_that_only_some_of_its_ports_could_use(authority: Authority, tmp_path: Path) -> None:
+    key = rsa.generate_private_key(65537, 1024)
+    now = datetime.now(UTC)
+    draft = x509.CertificateBuilder(*[x509.Name([])] * 2, key.public_key(), 1, now, now + timedelta(days=1))
+    certificate = draft.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
+    private = key.private_bytes(
+        serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
+    )
+    with pytest.raises(CertificateError, match=r"node\.pem: EE_KEY_TOO_SMALL"):
+        read_files(write_node(tmp_path, Pems(authority.certificate, certificate, private)))
+
+
+def test_new_files_are_taken_when_they_are_whole(authority: Authority, tmp_path: Path) -> None:
+    files = write_node(tmp_path, node_pems(authority, 1))
+    tls = NodeTls(files, 1, CLUSTER)
+    assert not tls.refresh()
+    new = node_pems(authority, 1)
+    files.certificate.write_bytes(new.certificate)
+    assert not tls.refresh(), "its key has not come yet"
+    files.key.write_bytes(new.key)
+    assert tls.refresh()
+    assert tls.version == 2
+
+
+def test_a_client_takes_one_file_or_several(authority: Authority, tmp_path: Path) -> None:
+    bundle = write_client(tmp_path / "alice.pem", authority)
+    (tmp_path / "ca.pem").write_bytes(authority.certificate)
+    whole = Credentials(bundle).pems
+    assert whole.roots == authority.certificate
+    assert Credentials(Tls(ca=tmp_path / "ca.pem", certificate=bundle)).pems.roots == authority.certificate
+    assert Credentials(tmp_path / "ca.pem").pems == Pems(authority.certificate), "a file without a key: whom to trust"
+    with pytest.raises(CertificateError, match=r"nowhere\.pem cannot be read"):
+        Credentials(tmp_path / "nowhere.pem")
+    with pytest.raises(CertificateError, match="without its certificate"):
+        Credentials(Tls(key=bundle))
+
+
+def test_a_renewed_file_can_be_read_by_whom_the_old_one_could(tmp_path: Path) -> None:
+    """A node need not run as the user who renews its key."""
+    file, owner = tmp_path / "node-1.key", (os.getuid(), os.getgid())
+    write(file, b"old", secret=True)
+    assert file.stat().st_mode & 0o777 == 0o600
+    if os.geteuid() == 0:
+        os.chown(file, *(owner := (65534, 65534)))
+    for mode, after in ((0o440, 0o440), (0o644, 0o640)):
+        file.chmod(mode)
+        write(file, b"new", secret=True)
+        found = file.stat()
+        assert (found.st_uid, found.st_gid, found.st_mode & 0o777) == (*owner, after)
+    before = os.umask(0o077)
+    try:
+        write(tmp_path / "node-1.pem", b"public")
+    finally:
+        os.umask(before)
+    assert (tmp_path / "node-1.pem").stat().st_mode & 0o777 == 0o644

@@ -1,0 +1,105 @@
+"""A client that cannot connect is told why. Real sockets; what nodes say to clients of closed clusters stands in
+tests/integration/test_secured.py."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from pathlib import Path
+from typing import cast
+
+import grpc
+import pytest
+from grpc import aio
+
+import raftmq
+from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.diagnosis import obstacle
+from raftmq.errors import TlsFailed, WrongPort
+
+from .files import write_client
+
+AUTHORITY = Authority.create("tests")
+
+
+def _serving(names: tuple[str, ...], days: float = 9) -> grpc.ServerCredentials:
+    pems = AUTHORITY.issue("a node", names, Use.NODE, days)
+    return grpc.ssl_server_credentials([(pems.key, pems.certificate)])
+
+
+class _Console(asyncio.Protocol):
+    """Answers as an HTTP server does, whatever it is told."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        self._transport.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        self._transport.close()
+
+
+class _Kafka(_Console):
+    """Answers requests of Kafka's protocol, and closes for all else."""
+
+    def data_received(self, data: bytes) -> None:
+        if len(data) == 4 + int.from_bytes(data[:4], "big"):
+            self._transport.write(data)
+        self._transport.close()
+
+
+class _Gone(_Console):
+    """Closes for everything, as a proxy does whose node is away."""
+
+    def data_received(self, data: bytes) -> None:
+        self._transport.close()
+
+
+@pytest.mark.parametrize("tls", [False, True])
+@pytest.mark.parametrize("port", [_Console, _Kafka])
+async def test_a_port_of_other_clients_is_not_blamed_on_certificates_or_the_node(
+    tmp_path: Path, port: type[asyncio.Protocol], tls: bool
+) -> None:
+    context, mine = None, None
+    if tls:
+        mine, pair = write_client(tmp_path / "me.pem", AUTHORITY), AUTHORITY.issue("n", ("127.0.0.1",), Use.NODE)
+        (tmp_path / "pair.pem").write_bytes(pair.key + pair.certificate)
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(tmp_path / "pair.pem")
+    server = await asyncio.get_running_loop().create_server(port, "127.0.0.1", 0, ssl=context)
+    async with server:
+        with pytest.raises(WrongPort, match="client_port"):
+            async with raftmq.connect(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", tls=mine):
+                pass
+
+
+async def test_a_port_that_says_nothing_may_be_that_of_a_node() -> None:
+    server = await asyncio.get_running_loop().create_server(_Gone, "127.0.0.1", 0)
+    async with server:
+        port = server.sockets[0].getsockname()[1]
+        assert await asyncio.to_thread(obstacle, "127.0.0.1", port, None) == ""
+
+
+@pytest.mark.parametrize(
+    "credentials, reason",
+    [
+        (None, "does not speak TLS at this port"),
+        (_serving(("127.0.0.1",), days=-0.01), "certificate has expired"),
+        (_serving(("elsewhere.test",)), "not valid for '127.0.0.1'"),
+    ],
+    ids=["plain text", "expired", "another name"],
+)
+async def test_a_client_is_told_why_it_cannot_connect(
+    tmp_path: Path, credentials: grpc.ServerCredentials | None, reason: str
+) -> None:
+    server = aio.server()
+    if credentials is None:
+        port = server.add_insecure_port("127.0.0.1:0")
+    else:
+        port = server.add_secure_port("127.0.0.1:0", credentials)
+    await server.start()
+    try:
+        with pytest.raises(TlsFailed, match=reason):
+            async with raftmq.connect(f"127.0.0.1:{port}", tls=write_client(tmp_path / "me.pem", AUTHORITY)):
+                pass
+    finally:
+        await server.stop(None)

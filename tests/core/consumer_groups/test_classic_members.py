@@ -1,0 +1,60 @@
+"""Members that speak Kafka's protocol, entry by entry: who may commit, and what the group refuses meanwhile."""
+
+from __future__ import annotations
+
+from raftmq.core.consumer_groups.commands import (
+    DeleteGroup,
+    Leave,
+    MarkEmpty,
+    SetClassic,
+    SetOffsets,
+    classic_from_proto,
+)
+from raftmq.core.consumer_groups.machine import GroupsMachine
+from raftmq.errors import GroupNotEmpty, PreconditionFailed, StaleMember, UnknownMember
+from raftmq.internal.v1 import groups_pb2
+from tests.core.consumer_groups.build import Log, joining, key
+from tests.core.consumer_groups.test_groups_machine import commit
+from tests.states import state_of
+
+
+def generation(number: int, *names: str) -> SetClassic:
+    members = [groups_pb2.ClassicMember(member_id=name) for name in names]
+    return SetClassic(classic_from_proto(groups_pb2.ClassicGroup(generation=number, members=members)))
+
+
+def test_members_of_the_present_generation_commit_and_may_go_back():
+    log = Log()
+    log.do(generation(3, "a", "b"))
+    assert log.do(commit("a", 3, 0, 7)) == [None]
+    assert log.do(commit("b", 3, 0, 5)) == [None], "as Kafka allows it"
+    (old,) = log.do(commit("a", 2, 0, 9))
+    assert isinstance(old, StaleMember)
+    assert isinstance(log.refused(commit("c", 3, 0, 9)), UnknownMember)
+    assert isinstance(log.refused(commit("", 0, 0, 9)), GroupNotEmpty), "nobody outside"
+    assert log.group.offsets[key(0)].position.offset == 5
+
+
+def test_a_group_has_members_of_one_protocol():
+    log = Log()
+    log.do(generation(1, "a"))
+    assert isinstance(log.refused(joining("g")), PreconditionFailed)
+    for change in (SetOffsets(()), DeleteGroup(), MarkEmpty()):
+        assert isinstance(log.refused(change), GroupNotEmpty)
+    log.do(commit("a", 1, 0, 1))
+    log.do(SetClassic(None))
+    log.do(joining("g"))
+    assert isinstance(log.refused(generation(2, "a")), GroupNotEmpty)
+    log.do(Leave("g"))
+    log.do(generation(2, "a"))
+
+
+def test_they_outlive_the_coordinator():
+    log = Log()
+    log.do(generation(4, "a"))
+    restarted = Log(GroupsMachine())
+    restarted.machine.restore(log.machine.all_rows())
+    assert restarted.group.classic == log.group.classic
+    assert state_of(restarted.machine) == state_of(log.machine)
+    log.do(SetClassic(None))
+    assert log.machine.groups == {}, "nothing is left of it"

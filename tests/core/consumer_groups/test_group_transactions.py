@@ -1,0 +1,319 @@
+"""Offsets that are committed in transactions: they count when these are committed, or never."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import ProducerId
+from raftmq.core.consumer_groups import group
+from raftmq.core.consumer_groups.commands import (
+    Changes,
+    Commit,
+    DeleteGroup,
+    DeleteOffsets,
+    EndTransaction,
+    Expire,
+    ExpireGroup,
+    Leave,
+    MarkEmpty,
+    SetOffsets,
+    TopicsChanged,
+    version_of,
+)
+from raftmq.core.consumer_groups.pending import EXPIRY_MS
+from raftmq.core.consumer_groups.positions import Consumers, consumers_of
+from raftmq.core.consumer_groups.types import Position, TopicMetadata
+from raftmq.core.records.state import StateKind
+from raftmq.errors import (
+    FencedProducer,
+    GroupNotEmpty,
+    NotReady,
+    PreconditionFailed,
+    RaftmqError,
+    StaleMember,
+    UnknownMember,
+)
+from tests import states
+from tests.core.consumer_groups.build import GROUP, ORDERS, Log, joining, key
+
+
+def commit(producer: int, epoch: int, *offsets: tuple[int, int], member: str = "", generation: int = 0) -> Commit:
+    """(partition, offset) each. `producer` 0: in no transaction."""
+    wanted = tuple((key(partition), Position(offset)) for partition, offset in offsets)
+    return Commit(member, generation, wanted, producer_id=ProducerId(producer), producer_epoch=epoch)
+
+
+def end(producer: int, epoch: int, *, commit: bool = True, is_new_epoch: bool = True) -> EndTransaction:
+    """`epoch`: of the producer from there on."""
+    return EndTransaction(ProducerId(producer), epoch, commit, is_new_epoch)
+
+
+def committed(log: Log, name: str = GROUP) -> dict[int, int]:
+    found = log.machine.groups.get(name)
+    return {} if found is None else {at.partition: one.position.offset for at, one in found.offsets.items()}
+
+
+def restarted(log: Log) -> Log:
+    """Another replica, which begins with the rows of this one."""
+    again = Log(states.restarted(log.machine))
+    again.tick = log.tick
+    return again
+
+
+def test_they_count_once_the_transaction_is_committed_and_not_at_all_if_it_is_aborted() -> None:
+    log = Log()
+    log.do(commit(0, 0, (0, 5)))
+    log.do(commit(1, 3, (0, 9), (1, 4)))
+    assert committed(log) == {0: 5}
+    log.do(end(1, 4))
+    assert committed(log) == {0: 9, 1: 4}
+    log.do(commit(1, 4, (0, 12)))
+    log.do(end(1, 5, commit=False))
+    assert committed(log) == {0: 9, 1: 4}
+    assert not log.group.pending
+
+
+def test_what_comes_behind_the_end_is_refused_also_where_nothing_came_before_it() -> None:
+    log = Log()
+    log.do(commit(1, 3, (0, 9)))
+    log.do(end(1, 4))
+    assert isinstance(log.refused(commit(1, 3, (0, 10))), FencedProducer)
+    log.do(end(2, 8, commit=False), group="new")
+    assert isinstance(log.refused(commit(2, 7, (0, 10)), group="new"), FencedProducer)
+    with pytest.raises(FencedProducer):
+        log.machine.expect_possible("new", commit(2, 7, (0, 10)))
+    assert "new" not in log.machine.groups
+
+
+def test_an_end_that_comes_again_changes_nothing() -> None:
+    log = Log()
+    log.do(commit(1, 3, (0, 9)))
+    log.do(end(1, 4))
+    log.do(commit(1, 4, (0, 12)))
+    before = log.machine.all_rows()[1:]
+    log.do(end(1, 4))
+    assert log.machine.all_rows()[1:] == before, "it is not about the transaction that is open now"
+    log.do(end(1, 4, commit=False, is_new_epoch=False))
+    assert committed(log) == {0: 9}, "this one is: its producer stays in its epoch"
+
+
+def test_a_transaction_waits_for_the_end_of_the_one_before_it() -> None:
+    log = Log()
+    log.do(commit(1, 3, (0, 9)))
+    assert isinstance(log.refused(commit(1, 5, (0, 11))), NotReady)
+    log.do(end(1, 5))
+    log.do(commit(1, 5, (0, 11)))
+
+
+def test_members_are_checked_when_they_commit_and_the_end_asks_nobody() -> None:
+    log = Log()
+    log.do(joining("a"))
+    assert isinstance(log.refused(commit(1, 3, (0, 9), member="b", generation=1)), UnknownMember)
+    assert isinstance(log.refused(commit(1, 3, (0, 9))), GroupNotEmpty)
+    (stranger,) = log.do(commit(1, 3, (9, 1), member="a", generation=1))
+    assert isinstance(stranger, StaleMember)
+    assert not log.group.pending
+    log.do(commit(1, 3, (0, 9), member="a", generation=1))
+    log.do(Expire("a", "silent"))
+    log.do(joining("b"))
+    log.do(end(1, 4))
+    assert committed(log) == {0: 9}
+
+
+def test_in_a_transaction_offsets_only_grow_unless_the_member_says_so() -> None:
+    log = Log()
+    log.do(commit(0, 0, (0, 5)))
+    for offset, is_fine in ((4, False), (8, True), (7, False), (8, True)):
+        (refusal,) = log.do(commit(1, 3, (0, offset)))
+        assert (refusal is None) is is_fine
+        assert is_fine or isinstance(refusal, PreconditionFailed)
+    log.do(replace(commit(1, 3, (0, 2)), rewind=True))
+    log.do(end(1, 4))
+    assert committed(log) == {0: 2}
+
+
+def test_whoever_commits_beside_an_open_transaction_is_not_taken_back() -> None:
+    log = Log()
+    log.do(commit(1, 3, (0, 10), (1, 10)))
+    log.do(commit(2, 3, (0, 15), (1, 7)))
+    log.do(commit(0, 0, (0, 12), (1, 7)))
+    log.do(end(1, 4))
+    assert committed(log) == {0: 12, 1: 10}
+    log.do(end(2, 4))
+    assert committed(log) == {0: 15, 1: 10}
+
+
+def test_a_group_is_not_forgotten_while_a_transaction_is_open() -> None:
+    log = Log()
+    log.do(commit(1, 3, (0, 9)))
+    log.do(MarkEmpty())
+    since = log.group.resting_since
+    for change in (DeleteGroup(), ExpireGroup(since, log.tick)):
+        assert isinstance(log.refused(change), NotReady)
+        with pytest.raises(NotReady):
+            log.machine.expect_possible(GROUP, change)
+    log.do(end(1, 4, commit=False))
+    assert GROUP not in log.machine.groups, "nothing is left of it"
+
+
+@pytest.mark.parametrize("change", [SetOffsets(((key(0), Position(3)),)), DeleteOffsets((key(0),))])
+def test_an_operator_has_the_last_word(change: SetOffsets | DeleteOffsets) -> None:
+    log = Log()
+    log.do(commit(0, 0, (0, 5), (1, 5)))
+    log.do(commit(1, 3, (0, 9), (1, 9)))
+    log.do(change)
+    wanted = {0: 3, 1: 9} if isinstance(change, SetOffsets) else {1: 9}
+    log.do(end(1, 4))
+    assert committed(log) == wanted
+
+
+def test_offsets_of_a_topic_that_was_deleted_go_with_it() -> None:
+    log = Log()
+    log.do(commit(1, 3, (0, 9)))
+    log.do(TopicsChanged((), (ORDERS.topic_id,)))
+    assert GROUP not in log.machine.groups
+    log.do(end(1, 4))
+    assert GROUP not in log.machine.groups
+
+
+def test_what_a_transaction_commits_is_before_what_is_given_to_new_partitions() -> None:
+    log = Log()
+    log.do(joining("a"))
+    grown = TopicMetadata(ORDERS.name, ORDERS.topic_id, 5)
+    log.do(commit(1, 3, (3, 9), member="a", generation=1))
+    log.do(TopicsChanged((grown,), ()))
+    assert committed(log) == {4: 0}
+    log.do(commit(1, 3, (4, 2), member="a", generation=2))
+    log.do(end(1, 4))
+    assert committed(log) == {3: 9, 4: 2}
+
+
+def test_they_hold_back_retention_where_committed_ones_would() -> None:
+    log = Log()
+    groups = log.machine.groups.values
+    log.do(commit(1, 3, (0, 9)))
+    assert consumers_of(groups(), {ORDERS.topic_id}) == {key(0): Consumers(9, False, GROUP)}
+    log.do(commit(2, 3, (0, 4)))
+    log.do(commit(0, 0, (0, 3)))
+    assert consumers_of(groups(), {ORDERS.topic_id}) == {key(0): Consumers(3, False, GROUP)}
+    log.do(replace(commit(2, 3, (0, 1)), rewind=True))
+    assert consumers_of(groups(), {ORDERS.topic_id}) == {key(0): Consumers(1, False, GROUP)}
+
+
+def test_the_number_of_offsets_is_limited_whether_they_count_or_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(group, "OFFSETS_MAX", 2)
+    log = Log()
+    log.do(commit(1, 3, (0, 9)))
+    log.do(commit(0, 0, (0, 3), (1, 3)))
+    for producer in (0, 1):
+        assert isinstance(log.do(commit(producer, 3, (2, 1)))[0], PreconditionFailed)
+        assert log.do(commit(producer, 3, (1, 4))) == [None]
+
+
+def test_a_producer_is_forgotten_in_the_end_but_not_with_a_transaction_open() -> None:
+    log = Log()
+    log.do(commit(1, 3, (0, 9)))
+    log.do(end(2, 4))
+    log.machine.take_rows()
+    log.tick += EXPIRY_MS
+    log.do(joining("a"), group="other")
+    forgotten = [row for row in log.machine.take_rows() if row[0] is StateKind.PENDING_OFFSETS]
+    assert [value for *_, value in forgotten] == [None]
+    log.do(end(1, 4))
+    assert committed(log) == {0: 9}
+    log.tick += EXPIRY_MS
+    log.do(Leave("a"), group="other")
+    assert not [row for row in log.machine.all_rows() if row[0] is StateKind.PENDING_OFFSETS]
+
+
+def test_only_what_older_nodes_cannot_read_has_the_new_version() -> None:
+    assert version_of(Changes((("g", commit(0, 0, (0, 1))),))) == 1
+    assert version_of(Changes((("g", commit(0, 0, (0, 1))), ("h", commit(1, 0, (0, 1)))))) == 6
+    assert version_of(Changes((("g", end(1, 1)),))) == 6
+
+
+class Model:
+    """Of a partition the highest offset counts that was committed for good since it was set."""
+
+    def __init__(self, rng: Random) -> None:
+        self.rng = rng
+        self.log = Log()
+        self.stored: dict[tuple[StateKind, bytes], bytes] = {}
+        self.counting: dict[int, int] = {}
+        self.epochs = {1: 0, 2: 0, 3: 0}
+        self.open: dict[int, dict[int, int]] = {1: {}, 2: {}, 3: {}}
+        self.sent: list[Commit | EndTransaction] = []
+        """All of them may arrive once more."""
+
+    def step(self) -> None:
+        producer, partition, offset = self.rng.randint(0, 3), self.rng.randrange(4), self.rng.randrange(100)
+        match self.rng.choice(("commit", "commit", "commit", "end", "again", "set", "restart", "store")):
+            case "commit":
+                sent = commit(producer, self.epochs.get(producer, 0), (partition, offset))
+                self.sent.append(sent)
+                (refusal,) = self.log.do(sent)
+                known = max(self.open.get(producer, {}).get(partition, 0), self.counting.get(partition, 0))
+                assert (refusal is None) is (offset >= known)
+                if refusal is None:
+                    (self.open[producer] if producer else self.counting)[partition] = offset
+            case "end" if producer:
+                self.epochs[producer] += 1
+                is_committed = self.rng.random() < 0.6
+                self.sent.append(end(producer, self.epochs[producer], commit=is_committed))
+                self.log.do(self.sent[-1])
+                for at, position in self.open[producer].items() if is_committed else ():
+                    self.counting[at] = max(self.counting.get(at, 0), position)
+                self.open[producer] = {}
+            case "again" if self.sent:
+                self._arrive_again(self.rng.choice(self.sent))
+            case "set":
+                if GROUP in self.log.machine.groups:
+                    self.log.do(SetOffsets(((key(partition), Position(offset)),)))
+                    self.counting[partition] = offset
+                    for offsets in self.open.values():
+                        offsets.pop(partition, None)
+            case "restart":
+                self.log = restarted(self.log)
+                self.stored = {row[:2]: row[2] for row in self.log.machine.all_rows()}
+            case "store" if self.sent:
+                self._store()
+
+    def _arrive_again(self, change: Commit | EndTransaction) -> None:
+        """Late. A commit that is of no use any more is refused; one that is still of use changes nothing that it would
+        not have changed the first time."""
+        (result,) = self.log.apply(change)
+        if isinstance(change, EndTransaction):
+            return
+        if change.producer_id and change.producer_epoch < self.epochs[change.producer_id]:
+            assert isinstance(result, FencedProducer)
+        elif not isinstance(result, RaftmqError) and result == [None]:
+            ((at, position),) = change.offsets
+            (self.open[change.producer_id] if change.producer_id else self.counting)[at.partition] = position.offset
+
+    def _store(self) -> None:
+        for kind, at, value in self.log.machine.take_rows():
+            if value is None:
+                self.stored.pop((kind, at), None)
+            else:
+                self.stored[kind, at] = value
+        assert [(*at, value) for at, value in sorted(self.stored.items())] == self.log.machine.all_rows()
+
+    def check(self) -> None:
+        assert committed(self.log) == self.counting
+        found = self.log.machine.groups.get(GROUP)
+        doubtful = set() if found is None else {at.partition for at in found.pending}
+        beyond = {
+            at for offsets in self.open.values() for at, offset in offsets.items() if offset > self.counting.get(at, -1)
+        }
+        assert beyond <= doubtful <= {at for offsets in self.open.values() for at in offsets}
+
+
+@pytest.mark.parametrize("seed", range(150))
+def test_whatever_comes_late_or_twice_offsets_count_or_do_not(seed: int) -> None:
+    model = Model(Random(seed))
+    for _ in range(60):
+        model.step()
+        model.check()

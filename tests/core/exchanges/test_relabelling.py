@@ -1,0 +1,58 @@
+"""Labels of exchanges and bindings are replaced in one step, and only by who knows the present ones."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import reduce
+
+import pytest
+
+from raftmq.core.metadata import features
+from raftmq.core.metadata.events import Event
+from raftmq.core.metadata.exchanges import (
+    LABEL_BYTES_MAX,
+    SNS,
+    Binding,
+    BindingAdded,
+    ExchangeDeclared,
+    ExchangeKind,
+    ExchangeRelabelled,
+    rebind,
+    relabel_exchange,
+)
+from raftmq.core.metadata.image import MetadataImage
+from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownBinding
+
+OLD, NEW, THIRD = (Binding(exchange="e", label=label) for label in ("old", "new", "third"))
+
+
+def after(image: MetadataImage, events: Iterable[Event]) -> MetadataImage:
+    return reduce(MetadataImage.replay, events, image)
+
+
+IMAGE = after(MetadataImage(), [ExchangeDeclared("e", ExchangeKind.FANOUT, label="old"), BindingAdded("e", OLD)])
+
+
+def test_of_two_who_relabel_an_exchange_at_once_the_second_is_told() -> None:
+    image = after(IMAGE, relabel_exchange(IMAGE, "e", "old", "new"))
+    assert (image.exchanges["e"].label, list(image.exchanges["e"].bindings)) == ("new", [OLD])
+    assert relabel_exchange(image, "e", "old", "new") == []
+    with pytest.raises(PreconditionFailed):
+        relabel_exchange(image, "e", "old", "third")
+
+
+def test_of_two_who_replace_a_binding_at_once_the_second_is_told() -> None:
+    image = after(IMAGE, rebind(IMAGE, "e", OLD, NEW))
+    assert (list(image.exchanges["e"].bindings), image.binding_count) == ([NEW], 1)
+    assert rebind(image, "e", OLD, NEW) == rebind(image, "e", NEW, NEW) == []
+    with pytest.raises(UnknownBinding):
+        rebind(image, "e", OLD, THIRD)
+
+
+def test_labels_of_sns_may_be_longer_and_wait_until_all_nodes_heed_them() -> None:
+    long = "x" * (LABEL_BYTES_MAX + 1)
+    with pytest.raises(InvalidArgument):
+        relabel_exchange(IMAGE, "e", "old", long)
+    assert relabel_exchange(IMAGE, "e", "old", SNS + long)
+    newer = BindingAdded("e", Binding(exchange="e", label=SNS)), ExchangeRelabelled("e", "")
+    assert [features.needed_for(event) for event in (BindingAdded("e", OLD), *newer)] == [11, 12, 12]

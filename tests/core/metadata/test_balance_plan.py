@@ -1,0 +1,197 @@
+"""A plan that balances a cluster: it makes shares even, moves little, keeps racks apart, and leaves nothing to plan."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import replace
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftmq.common.ids import GroupId, NodeId, PartitionId
+from raftmq.core.metadata.balance import BalancePlan, Measured, PlannedMove, plan_balance
+from raftmq.core.metadata.events import AssignmentChanged, NodeFenced, PartitionAssigned, TopicCreated
+from raftmq.core.metadata.image import MetadataImage, PartitionRecord
+from raftmq.settings import TopicSettings
+from tests.core.metadata.test_decisions import registration, replayed, replica
+
+GIB = 1 << 30
+NOTHING = Measured({}, {}, {})
+BALANCED = BalancePlan((), {}, 0)
+InSync = dict[GroupId, Collection[NodeId]]
+
+
+def topic(image: MetadataImage, name: str, *partitions: tuple[int, ...]) -> MetadataImage:
+    """A topic whose partitions have their replicas on these nodes."""
+    assigned = tuple(
+        PartitionAssigned(GroupId(image.next_group_id + number), PartitionId(number), tuple(map(replica, nodes)))
+        for number, nodes in enumerate(partitions)
+    )
+    created = TopicCreated(image.next_topic_id, name, len(partitions[0]), assigned, TopicSettings(1, 1024))
+    return image.replay(created)
+
+
+def cluster(*racks: str) -> MetadataImage:
+    """A node in each of these racks."""
+    return replayed(MetadataImage(), [registration(number, rack=rack) for number, rack in enumerate(racks, 1)])
+
+
+def healthy(image: MetadataImage) -> InSync:
+    return {partition.group: [item.node for item in partition.replicas] for _, partition in image.partitions()}
+
+
+def plan(image: MetadataImage, measured: Measured = NOTHING, in_sync: InSync | None = None) -> BalancePlan:
+    return plan_balance(image, measured, healthy(image) if in_sync is None else in_sync)
+
+
+def step(image: MetadataImage, move: PlannedMove) -> MetadataImage:
+    """The image after a move. It fails unless the move can be made."""
+    found = image.partition(move.group)
+    assert found is not None
+    replicas = found[1].replicas
+    assert move.source in replicas
+    assert move.target.node not in {item.node for item in replicas}
+    after = tuple(move.target if item == move.source else item for item in replicas)
+    return image.replay(AssignmentChanged(move.group, after))
+
+
+def carried_out(image: MetadataImage, planned: BalancePlan) -> MetadataImage:
+    for move in planned.moves:
+        image = step(image, move)
+    for group, preferred in planned.preferences.items():
+        found = image.partition(group)
+        assert found is not None
+        assert sorted(found[1].replicas) == sorted(preferred)
+        image = image.replay(AssignmentChanged(group, preferred))
+    return image
+
+
+def counts(image: MetadataImage) -> Counter[int]:
+    return Counter(int(item.node) for _, partition in image.partitions() for item in partition.replicas)
+
+
+def leaders(image: MetadataImage) -> Counter[int]:
+    return Counter(int(partition.replicas[0].node) for _, partition in image.partitions())
+
+
+def test_a_new_node_gets_its_share_and_no_replica_moves_between_the_others() -> None:
+    image = topic(cluster("", "", "", ""), "orders", *[(1, 2, 3), (2, 3, 1), (3, 1, 2), (1, 2, 3)] * 2)
+    planned = plan(image)
+    assert {move.target.node for move in planned.moves} == {4}
+    after = carried_out(image, planned)
+    assert counts(after) == {1: 6, 2: 6, 3: 6, 4: 6}
+    assert leaders(after) == {1: 2, 2: 2, 3: 2, 4: 2}
+    assert plan(after) == BALANCED
+
+
+def test_a_drained_node_and_a_dead_one_get_nothing_and_lose_nothing() -> None:
+    image = topic(cluster("", "", "", ""), "orders", *[(1, 2)] * 6, (1, 3))
+    assert {int(move.target.node) for move in plan(image).moves} == {3, 4}
+    without = image.replay(NodeFenced(NodeId(4)))
+    drained = replace(image, nodes={**image.nodes, NodeId(4): replace(image.nodes[NodeId(4)], leaving=True)})
+    for changed in (without, drained):
+        assert {int(move.target.node) for move in plan(changed).moves} == {3}
+    assert not plan(image.replay(NodeFenced(NodeId(1)))).moves, "each of the partitions has a replica there"
+
+
+def test_a_replica_moves_only_while_all_others_are_in_sync() -> None:
+    image = topic(cluster("", "", "", ""), "orders", *[(1, 2, 3)] * 4)
+    late_on_3 = {group: [NodeId(1), NodeId(2)] for group in image.groups}
+    assert {int(move.source.node) for move in plan(image, in_sync=late_on_3).moves} == {3}
+    assert not plan(image, in_sync=dict.fromkeys(image.groups, (NodeId(1),))).moves
+    assert not plan(image, in_sync={}).moves
+
+
+def test_large_replicas_even_out_the_disks_and_small_ones_the_number_of_replicas() -> None:
+    image = topic(cluster("", "", ""), "orders", *[(1,)] * 4, *[(2,)] * 4, *[(3,)] * 4)
+    sizes = {group: 100 * GIB if group <= 4 else 0 for group in map(GroupId, range(1, 13))}
+    free = {NodeId(1): 100 * GIB, NodeId(2): 500 * GIB, NodeId(3): 500 * GIB}
+    planned = plan(image, Measured(sizes, {}, free))
+    large = [move for move in planned.moves if sizes[move.group]]
+    assert sorted((int(move.source.node), int(move.target.node)) for move in large) == [(1, 2), (1, 3)]
+    assert counts(carried_out(image, planned)) == {1: 4, 2: 4, 3: 4}
+
+
+def test_a_disk_without_room_gives_away_and_gets_nothing() -> None:
+    image = topic(cluster("", "", "", ""), "orders", *[(1, 2, 3)] * 8)
+    late_on_3 = {group: [NodeId(1), NodeId(2)] for group in image.groups}
+    planned = plan(image, Measured({}, {}, {}, short=[NodeId(3)]), late_on_3)
+    assert planned.moves
+    assert {(int(move.source.node), int(move.target.node)) for move in planned.moves} == {(3, 4)}
+    assert not plan(image, Measured({}, {}, {}, short=[NodeId(4)])).moves
+
+
+def test_partitions_with_much_traffic_are_led_by_different_nodes() -> None:
+    image = topic(cluster("", "", ""), "busy", *[(1, 2, 3)] * 3)
+    image = topic(image, "quiet", *[(2, 3, 1)] * 3, *[(3, 1, 2)] * 3)
+    assert plan(image) == BALANCED, "by number they are even"
+    busy = {GroupId(number): 100 << 20 for number in (1, 2, 3)}
+    planned = plan(image, Measured({}, busy, {}))
+    assert not planned.moves
+    after = carried_out(image, planned)
+    assert {int(partition.replicas[0].node) for partition in after.topics["busy"].partitions} == {1, 2, 3}
+
+
+@st.composite
+def clusters(draw: st.DrawFn) -> tuple[MetadataImage, Measured]:
+    """Up to seven nodes in up to three racks, some of them new, with partitions anywhere."""
+    racks = draw(st.lists(st.sampled_from(["", "a", "b", "c"]), min_size=2, max_size=7))
+    image = cluster(*racks)
+    old = draw(st.integers(1, len(racks)))
+    for name in ("orders", "payments"):
+        replicas = draw(st.integers(1, min(3, old)))
+        nodes = st.permutations(range(1, old + 1)).map(lambda order, count=replicas: tuple(order[:count]))
+        image = topic(image, name, *draw(st.lists(nodes, min_size=1, max_size=15)))
+    size = st.sampled_from([0, 1, GIB, 7 * GIB, 50 * GIB])
+    sizes = {group: draw(size) for group in sorted(image.groups)}
+    busy = {group: draw(st.sampled_from([0, 0, 5 << 20, 80 << 20])) for group in sorted(image.groups)}
+    free = {NodeId(node): draw(st.sampled_from([0, 100 * GIB, 800 * GIB])) for node in range(1, len(racks) + 1)}
+    return image, Measured(sizes, busy, free)
+
+
+def after_moves(measured: Measured, moves: Collection[PlannedMove]) -> Measured:
+    """Disks that were measured have less room after a replica came, and more after one has left."""
+    free = dict(measured.free)
+    for move in moves:
+        for node, change in ((move.source.node, 1), (move.target.node, -1)):
+            if free[node]:
+                free[node] = max(1, free[node] + change * measured.size[move.group])
+    return replace_free(measured, free)
+
+
+def replace_free(measured: Measured, free: Mapping[NodeId, int]) -> Measured:
+    return Measured(measured.size, measured.traffic, free, measured.short)
+
+
+def crowding(image: MetadataImage, partition: PartitionRecord) -> int:
+    racks = Counter(image.nodes[item.node].rack or item.node for item in partition.replicas)
+    return sum(count * count for count in racks.values())
+
+
+@settings(max_examples=300, deadline=None)
+@given(clusters())
+def test_any_cluster_is_balanced_by_one_plan(given_cluster: tuple[MetadataImage, Measured]) -> None:
+    image, measured = given_cluster
+    planned = plan(image, measured)
+    assert len({(move.group, move.source) for move in planned.moves}) == len(planned.moves), "a replica moves once"
+    now = image
+    for move in planned.moves:
+        before, now = now, step(now, move)
+        found, was = now.partition(move.group), before.partition(move.group)
+        assert found is not None
+        assert was is not None
+        assert crowding(now, found[1]) <= crowding(before, was[1]), "no rack gets more of a partition than another"
+    after = carried_out(image, planned)
+    assert plan(after, after_moves(measured, planned.moves)) == BALANCED
+
+
+@settings(max_examples=100, deadline=None)
+@given(clusters())
+def test_without_data_and_racks_nodes_hold_equally_many(given_cluster: tuple[MetadataImage, Measured]) -> None:
+    image, _ = given_cluster
+    image = replayed(image, [registration(int(number)) for number in image.nodes])
+    after = carried_out(image, plan(image))
+    held = counts(after)
+    totals = [held[int(number)] for number in image.nodes]
+    assert max(totals) - min(totals) <= 1

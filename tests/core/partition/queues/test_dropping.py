@@ -1,0 +1,89 @@
+"""A group that has too much before it loses records that nobody has: what is decided when that is applied."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.common.ids import Offset
+from raftmq.core.partition import commands
+from raftmq.core.partition.queues.commands import DeliveryOptions, Drop, Overflowed, QueueCommand, SettleKind
+from raftmq.core.partition.queues.group import QueueCounter
+from raftmq.core.partition.queues.settings import RULES, Ordering, QueueSettings
+from raftmq.core.records.state import PoisonEntry, StateKind
+from raftmq.internal.v1 import queues_pb2
+from tests.core.partition.queues.build import GROUP, Partition
+
+
+def test_the_oldest_that_nobody_has_go_and_none_that_it_does_not_know_yet() -> None:
+    partition = Partition(QueueSettings(), 8)
+    partition.publish(8)  # which it does not know: they may be scheduled
+    lease = partition.grant(3).lease
+    partition.settle(lease, SettleKind.PARK, 0)
+    partition.settle(lease, SettleKind.RETRY, 1, delay_ms=1_000)
+    assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(5)
+    depth = partition.machine.queues.depth(GROUP)
+    assert (depth.parked, depth.delayed, depth.leased, depth.ready, depth.frontier) == (1, 1, 1, 0, 8)
+    assert depth.counters[QueueCounter.OVERFLOWED] == 5
+    partition.restart()
+    assert partition.machine.queues.depth(GROUP) == depth
+    assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(0)
+    partition.introduce(8, 16)
+    assert partition.grant().offsets == list(range(8, 16))
+    assert partition.machine.log_start_offset == 0, "others have them still"
+
+
+def test_no_more_goes_than_is_committed() -> None:
+    partition = Partition(QueueSettings(), 4)
+    assert partition.ask(Drop(GROUP, Offset(99))) == Overflowed(4)
+    assert partition.group.frontier == 4
+
+
+@pytest.mark.parametrize("ordering", list(Ordering))
+def test_single_ones_go_if_nobody_has_them_and_they_wait_for_no_time(ordering: Ordering) -> None:
+    partition = Partition(QueueSettings(ordering=ordering))
+    partition.publish(6)
+    partition.introduce(0, 6, keys=(5, 5, 5, 6, 6, 7) if ordering is Ordering.KEY else ())
+    lease = partition.grant(1).lease
+    assert partition.ask(Drop(GROUP, offsets=(0, 1, 3, 9))) == Overflowed(2)
+    partition.ack(lease, 0)
+    assert sorted(partition.grant().offsets) == [2, 4, 5] if ordering is Ordering.KEY else [2, 4, 5]
+    lease = partition.grant(1, elapsed=40_000).lease
+    offset = partition.group.leases.get(lease).offsets[0]  # type: ignore[union-attr]
+    partition.settle(lease, SettleKind.RETRY, offset, delay_ms=1_000)
+    assert partition.ask(Drop(GROUP, offsets=(offset,))) == Overflowed(0)
+
+
+def test_records_that_were_scheduled_once_go_like_others_behind_their_key() -> None:
+    """Each took an entry of its own, as the first of its key; and the log had to be kept for all of them."""
+    partition = Partition(QueueSettings(ordering=Ordering.KEY, rules=RULES))
+    partition.publish(12)
+    due = partition.log.wall + 5
+    specials = [DeliveryOptions(Offset(at), deliver_at_ms=due if at < 9 else due + 100) for at in range(12)]
+    partition.introduce(0, 12, keys=(5,) * 12, options=specials)
+    assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(0), "they wait for their time"
+    partition.wait(10)
+    assert partition.machine.queues.pinned(Offset(12), 99) == [9, 10, 11]
+    assert partition.ask(Drop(GROUP, Offset(12))) == Overflowed(9)
+
+
+def test_it_is_of_a_version_of_its_own() -> None:
+    """So that an older node says what it lacks, instead of having more before it than the others."""
+    command = QueueCommand((Drop(GROUP, Offset(3), (5, 7)),))
+    assert commands.version_of(command) == commands.DEPTHS_VERSION
+    assert commands.decode(commands.encode(command), commands.DEPTHS_VERSION) == command
+    for older in (commands.QUEUE_VERSION, commands.SHARES_VERSION):
+        with pytest.raises(PoisonEntry):
+            commands.decode(commands.encode(command), older)
+
+
+def test_older_nodes_read_the_row_of_a_group_that_has_lost_nothing() -> None:
+    """They know thirteen counters, and take a snapshot of a newer leader while the cluster is upgraded."""
+    partition = Partition(QueueSettings(), 2)
+
+    def counters() -> int:
+        rows = {kind: value for kind, _, value in partition.machine.queues.all_rows()}
+        return len(queues_pb2.QueueGroupRow.FromString(rows[StateKind.QUEUE_GROUP]).counters)
+
+    assert counters() == 13
+    partition.ask(Drop(GROUP, Offset(1)))
+    assert counters() == 14

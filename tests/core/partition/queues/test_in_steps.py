@@ -1,0 +1,96 @@
+"""What is due together: an entry does a bounded part of it, and nobody is told that it is otherwise."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.common.ids import LeaseId, Offset, QueueId
+from raftmq.core.partition.queues import machine
+from raftmq.core.partition.queues.commands import Configure, DeliveryOptions, Drop, Enqueue, Status
+from raftmq.core.partition.queues.group import QueueCounter
+from raftmq.core.partition.queues.index import Schedule
+from raftmq.core.partition.queues.records import WIDTH
+from raftmq.core.partition.queues.settings import RULES, QueueSettings
+from tests.core.partition.queues.build import GROUP, Partition
+
+STEPWISE = QueueSettings(rules=RULES, lease_ms=50)
+
+
+@pytest.fixture(autouse=True)
+def _three_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "DUE_MAX", 3)
+
+
+def scheduled(**times: int) -> Partition:
+    """Ten records with the same time, 10 ms from now."""
+    partition = Partition(STEPWISE)
+    partition.publish(10)
+    known = {name: partition.log.wall + after for name, after in times.items()}
+    partition.introduce(0, 10, options=[DeliveryOptions(Offset(at), **known) for at in range(10)])
+    return partition
+
+
+def test_what_is_scheduled_for_one_moment_is_delivered_in_order_over_several_entries() -> None:
+    partition = scheduled(deliver_at_ms=10)
+    for ready in (3, 6, 9, 10):
+        partition.wait(10)
+        assert list(partition.group.dispatch.ready) == list(range(ready))
+        assert partition.machine.queues.due().is_over(partition.now) == (ready < 10), "a leader goes on at once"
+        partition.restart()
+
+
+def test_nobody_gets_what_is_too_late_though_it_has_yet_to_go() -> None:
+    partition = scheduled(expires_at_ms=10)
+    partition.wait(10)
+    assert partition.group.ready == 7
+    assert not partition.grant().offsets
+    assert partition.group.counters[QueueCounter.EXPIRED] == 10
+
+
+def test_a_lease_that_is_over_is_over_though_its_records_have_yet_to_go_back() -> None:
+    partition = Partition(STEPWISE, 8)
+    first, second = partition.grant(4).lease, partition.grant(4).lease
+    partition.wait(50)
+    assert (partition.group.ready, partition.group.leases.outstanding) == (4, 4), "a lease goes back as a whole"
+    assert partition.group.leases.get(second) is not None
+    assert partition.machine.queues.groups[GROUP].leases.get(first) is None
+    partition.restart()
+    assert partition.ack(LeaseId(second), 4, elapsed=0) == (Status.LEASE_EXPIRED,)
+    assert partition.group.ready == 8
+
+
+def test_groups_share_what_an_entry_does() -> None:
+    partition = scheduled(deliver_at_ms=10)
+    other, due = QueueId(GROUP + 1), partition.log.wall + 10
+    specials = [DeliveryOptions(Offset(at), deliver_at_ms=due) for at in range(10)]
+    partition.ask_all(Configure(other, STEPWISE, Offset(0)), Enqueue(other, Offset(0), Offset(10), options=specials))
+    ready = []
+    for _ in range(7):
+        partition.wait(10)
+        ready.append(sum(group.ready for group in partition.machine.queues.groups.values()))
+        partition.restart()
+    assert ready == [3, 6, 9, 12, 15, 18, 20]
+
+
+def test_lanes_of_what_nobody_had_take_no_room() -> None:
+    """They stayed until their turn came: for ever, where a group has no workers."""
+    partition = Partition(QueueSettings(is_fair=True))
+    partition.publish(1_000)
+    partition.introduce(0, 1_000, lanes=range(1, 1_001))
+    partition.ask(Drop(GROUP, Offset(999)))
+    (lanes,) = partition.group.dispatch._lanes.values()
+    assert (len(lanes), len(lanes._order)) < (2, 100)
+    assert partition.grant().offsets == [999]
+
+
+def test_times_of_what_is_done_take_no_room_behind_one_that_comes_first() -> None:
+    """They stayed until theirs had come: one record that expired early kept those of all behind it."""
+    schedule = Schedule(lambda offset, time: offset == 0)
+    schedule.add(5, 0)
+    for page in range(1, 1_000):
+        for offset in range(page * WIDTH, (page + 1) * WIDTH):
+            schedule.add(1_000_000 + offset, offset)
+        schedule.forget(page)
+    assert len(schedule._pages) == 1
+    assert len(schedule._first) <= WIDTH + 2
+    assert schedule.next() == (5, 0)

@@ -1,0 +1,45 @@
+"""Lines of offsets, against a set of each."""
+
+from __future__ import annotations
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftmq.core.partition.queues import index
+from raftmq.core.partition.queues.index import Line, OffsetsByHash
+
+STEPS = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 60)), max_size=300)
+
+
+@pytest.fixture(autouse=True)
+def _small(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(index, "COMPACT", 4)
+
+
+@given(STEPS)
+def test_offsets_come_and_go_in_any_order(steps: list[tuple[int, int]]) -> None:
+    """Each step puts an offset into the line of a number, or takes it out."""
+    known, there = OffsetsByHash(), dict[int, set[int]]()
+    for number, offset in steps:
+        mine = there.setdefault(number, set())
+        (known.remove if offset in mine else known.add)(number, offset)
+        mine ^= {offset}
+        assert known.head(number) == min(mine, default=None)
+        assert (number in known) == bool(mine)
+    assert len(known) == sum(map(bool, there.values()))
+    for number, mine in there.items():
+        while mine:
+            assert known.head(number) == min(mine)
+            known.remove(number, min(mine))
+            mine.remove(min(mine))
+
+
+def test_places_of_what_is_gone_are_given_back() -> None:
+    line = Line(0, 1)
+    for offset in range(2, 1_000):
+        line.add(offset)
+    for offset in range(1, 999):
+        line.remove(offset)
+    assert (line.lowest, len(line)) == (0, 2)
+    assert len(line._entries) < 10

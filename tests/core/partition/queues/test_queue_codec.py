@@ -1,0 +1,277 @@
+"""Ops as bytes; sets of offsets against ordinary sets; nothing depends on the hash seed."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from array import array
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
+from raftmq.core.partition import commands
+from raftmq.core.partition.queues.commands import (
+    Cancel,
+    Configure,
+    DeliveryOptions,
+    Enqueue,
+    Extend,
+    Grant,
+    Hold,
+    QueueCommand,
+    QueueOp,
+    Redrive,
+    Remove,
+    Reserve,
+    Resume,
+    Routed,
+    Seek,
+    Settle,
+    SettleKind,
+)
+from raftmq.core.partition.queues.leases import RESERVED, Lease
+from raftmq.core.partition.queues.offset_set import OffsetSet
+from raftmq.core.partition.queues.settings import RULES, AtEnd, Ordering, QueueRetention, QueueSettings
+from raftmq.core.records.state import PoisonEntry
+from raftmq.internal.v1 import queues_pb2, storage_pb2
+
+GROUP = QueueId(5)
+SECRET = bytes(range(16))
+SETTINGS = QueueSettings(
+    3, Ordering.KEY, 20, 4, AtEnd.DROP, 1, 150, 9, 10, False, 50, True, QueueRetention.ALL_GROUPS, 8, 6, 70, 2
+)
+OPS: list[QueueOp] = [
+    Configure(GROUP, SETTINGS, Offset(9)),
+    Remove(GROUP),
+    Enqueue(GROUP, Offset(3), Offset(5), (1, 2**64 - 1), (0, 7), (DeliveryOptions(Offset(4), 9, 10, 11),)),
+    Enqueue(GROUP, Offset(3), Offset(5)),
+    Grant(GROUP, "worker", 100, SECRET, 30),
+    Settle(GROUP, LeaseId(4), SECRET, SettleKind.ACK, (3, 9), processed_keys=(b"a", b"")),
+    Settle(GROUP, LeaseId(4), SECRET, SettleKind.RETRY, (3,), 0, "why", "what"),
+    Settle(GROUP, LeaseId(4), SECRET, SettleKind.RETRY, (3,)),
+    Extend(GROUP, LeaseId(4), SECRET, 50),
+    Seek(GROUP, Offset(8)),
+    Resume(GROUP),
+    Redrive(GROUP, (1, 2)),
+    Routed(GROUP, (1, 2), True),
+    Routed(GROUP, (3,), False),
+    Cancel(GROUP, Offset(8)),
+    Hold(Offset(8), b"record"),
+]
+
+
+def test_every_op_comes_back() -> None:
+    body = commands.encode(QueueCommand(tuple(OPS)))
+    assert commands.decode(body, commands.QUEUE_VERSION) == QueueCommand(tuple(OPS))
+
+
+@pytest.mark.parametrize("version", [commands.VERSION, commands.QUEUE_VERSION, commands.PARKINGS_VERSION])
+def test_parkings_are_named_in_a_version_of_their_own(version: int) -> None:
+    """So that an older node says what it lacks, instead of marking another letter than the others do."""
+    named = QueueCommand((Resume(GROUP), Routed(GROUP, (1, 2), True, (7, 9))))
+    assert commands.version_of(named) == commands.PARKINGS_VERSION
+    if version == commands.PARKINGS_VERSION:
+        assert commands.decode(commands.encode(named), version) == named
+    else:
+        with pytest.raises(PoisonEntry):
+            commands.decode(commands.encode(named), version)
+    plain = commands.encode(QueueCommand((Routed(GROUP, (1, 2), True),)))
+    if version != commands.QUEUE_VERSION:
+        with pytest.raises(PoisonEntry):
+            commands.decode(plain, version)
+
+
+def test_shares_of_a_drain_rate_are_of_a_version_of_their_own() -> None:
+    shared = QueueCommand((Configure(GROUP, QueueSettings(drain_per_s=10, drain_parts=3), Offset(0)),))
+    assert commands.version_of(shared) == commands.SHARES_VERSION
+    assert commands.decode(commands.encode(shared), commands.SHARES_VERSION) == shared
+    for older in (commands.QUEUE_VERSION, commands.PARKINGS_VERSION):
+        with pytest.raises(PoisonEntry):
+            commands.decode(commands.encode(shared), older)
+
+
+def test_newer_rules_are_of_a_version_of_their_own() -> None:
+    """So that an older node says what it lacks, instead of going by other rules than the others."""
+    ruled = QueueCommand((Configure(GROUP, QueueSettings(drain_parts=3, rules=RULES), Offset(0)),))
+    assert commands.version_of(ruled) == commands.RULES_VERSION
+    assert commands.decode(commands.encode(ruled), commands.RULES_VERSION) == ruled
+    for older in (commands.QUEUE_VERSION, commands.DEPTHS_VERSION):
+        with pytest.raises(PoisonEntry):
+            commands.decode(commands.encode(ruled), older)
+
+
+TRANSACTED: list[QueueOp] = [
+    Enqueue(GROUP, Offset(3), Offset(6), (1, 0, 0), hidden=(4, 5)),
+    Reserve(GROUP, LeaseId(4), SECRET, (3, 9), ProducerId(1001), 2),
+]
+
+
+@pytest.mark.parametrize("op", TRANSACTED, ids=lambda op: type(op).__name__)
+def test_what_transactions_brought_is_of_a_version_of_its_own(op: QueueOp) -> None:
+    command = QueueCommand((*OPS, op))
+    assert commands.version_of(command) == commands.RESERVE_VERSION
+    assert commands.decode(commands.encode(command), commands.RESERVE_VERSION) == command
+    for older in (commands.QUEUE_VERSION, commands.RULES_VERSION):
+        with pytest.raises(PoisonEntry):
+            commands.decode(commands.encode(command), older)
+
+
+STORED_LEASE = "0a01771210000102030405060708090a0b0c0d0e0f181e220203092a0102320101"
+
+
+def test_a_lease_is_stored_as_it_always_was_unless_a_transaction_has_a_part_in_it() -> None:
+    lease = Lease("w", SECRET, 30, array("Q", [3, 9]))
+    lease.settle(0b01, SettleKind.ACK)
+    assert lease.encode().hex() == STORED_LEASE
+    assert Lease.decode(bytes.fromhex(STORED_LEASE)).encode().hex() == STORED_LEASE
+    lease.settle(0b10, RESERVED)
+    reserved = Lease("w", SECRET, 0, array("Q", [9]), ProducerId(1001))
+    for one in (lease, reserved):
+        again = Lease.decode(one.encode())
+        assert (again.settled, again.outstanding, again.producer_id) == (one.settled, one.outstanding, one.producer_id)
+
+
+def test_the_bytes_are_frozen() -> None:
+    body = (
+        "52500a2208052a1e0a06776f726b65721064181e2210000102030405060708090a0b0c0d0e0f0a2a"
+        "0805322608041210000102030405060708090a0b0c0d0e0f1803220103280032037768793a0477686174"
+    )
+    assert commands.encode(QueueCommand((OPS[4], OPS[6]))).hex() == body
+
+
+def poisonous() -> list[queues_pb2.QueueOp]:
+    op = queues_pb2.QueueOp
+    return [
+        op(),
+        op(group=5),
+        op(remove=queues_pb2.QueueRemove()),
+        op(group=5, hold=queues_pb2.QueueHold()),
+        op(group=5, configure=queues_pb2.QueueConfigure()),
+        op(
+            group=5,
+            configure=queues_pb2.QueueConfigure(settings=queues_pb2.QueueSettings(version=1, lease_ms=1, at_end=9)),
+        ),
+        op(
+            group=5,
+            configure=queues_pb2.QueueConfigure(settings=queues_pb2.QueueSettings(version=1, lease_ms=1, rules=7)),
+        ),
+        op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=3)),
+        op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=5, keys=[1])),
+        op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=5, specials=[queues_pb2.QueueSpecial(offset=5)])),
+        op(group=5, introduce=queues_pb2.QueueIntroduce(next=5, specials=[queues_pb2.QueueSpecial(priority=10)])),
+        op(group=5, introduce=queues_pb2.QueueIntroduce(next=5, specials=[queues_pb2.QueueSpecial(offset=1)] * 2)),
+        op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=5, hidden=[2])),
+        op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=5, hidden=[5])),
+        op(group=5, introduce=queues_pb2.QueueIntroduce(first=3, next=5, hidden=[4, 3])),
+        op(
+            group=5,
+            introduce=queues_pb2.QueueIntroduce(next=5, hidden=[1], specials=[queues_pb2.QueueSpecial(offset=1)]),
+        ),
+        op(group=5, reserve=queues_pb2.QueueReserve(offsets=[1])),
+        op(group=5, grant=queues_pb2.QueueGrant(max=1, secret=b"short")),
+        op(group=5, grant=queues_pb2.QueueGrant(max=0, secret=SECRET)),
+        op(group=5, grant=queues_pb2.QueueGrant(max=10_001, secret=SECRET)),
+        op(group=5, settle=queues_pb2.QueueSettle(offsets=[1])),
+        op(group=5, routed=queues_pb2.QueueRouted(offsets=[1, 2], parked_ticks=[7])),
+        op(group=5, routed=queues_pb2.QueueRouted(parked_ticks=[7])),
+        op(group=5, settle=queues_pb2.QueueSettle(verdict=1, offsets=[1], processed_keys=[b"a", b"b"])),
+        op(group=5, settle=queues_pb2.QueueSettle(verdict=4, offsets=[1], error="x" * 5000)),
+    ]
+
+
+@pytest.mark.parametrize("op", poisonous(), ids=str)
+def test_what_no_honest_leader_proposes_is_poison(op: queues_pb2.QueueOp) -> None:
+    body = storage_pb2.PartitionCommand(queue=queues_pb2.QueueCommand(ops=[op])).SerializeToString()
+    for version in (commands.QUEUE_VERSION, commands.PARKINGS_VERSION, commands.RESERVE_VERSION):
+        with pytest.raises(PoisonEntry):
+            commands.decode(body, version)
+
+
+def test_queues_have_a_version_of_their_own() -> None:
+    body = commands.encode(QueueCommand((Resume(GROUP),)))
+    with pytest.raises(PoisonEntry):
+        commands.decode(body, commands.VERSION)
+
+
+OFFSETS = st.integers(0, 9000)
+STEPS = st.lists(
+    st.one_of(
+        st.tuples(st.just("add"), OFFSETS, OFFSETS),
+        st.tuples(st.just("discard"), OFFSETS, OFFSETS),
+        st.tuples(st.just("add_range"), OFFSETS, st.integers(0, 9000)),
+        st.tuples(st.just("discard_range"), OFFSETS, st.integers(0, 9000)),
+        st.tuples(st.just("take"), st.integers(1, 5000), OFFSETS),
+        st.tuples(st.just("discard_sorted"), OFFSETS, st.integers(1, 70)),
+    ),
+    max_size=12,
+)
+
+
+@given(steps=STEPS)
+@settings(max_examples=100, deadline=None)
+def test_a_set_of_offsets_is_a_set(steps: list[tuple[str, int, int]]) -> None:
+    tried, model = OffsetSet(), set[int]()
+    for what, one, other in steps:
+        span = set(range(one, one + other))
+        match what:
+            case "add":
+                tried.add(one)
+                model.add(one)
+            case "discard":
+                assert tried.discard(one) == (one in model)
+                model.discard(one)
+            case "add_range":
+                tried.add_range(one, one + other)
+                model |= span
+            case "discard_range":
+                assert tried.discard_range(one, one + other) == len(model & span)
+                model -= span
+            case "take":
+                lowest = sorted(model)[:one]
+                assert tried.take_lowest(one).tolist() == lowest
+                model -= set(lowest)
+            case "discard_sorted":
+                strewn = list(range(one, one + 9000, other))
+                assert tried.discard_sorted(strewn) == len(model & set(strewn))
+                model -= set(strewn)
+        assert len(tried) == len(model)
+    assert list(tried) == sorted(model)
+    assert tried.lowest() == min(model, default=None)
+
+
+SCRIPT = """
+from raftmq.common.ids import Offset
+from raftmq.core.partition.queues.commands import DeliveryOptions, SettleKind
+from raftmq.core.partition.queues.settings import Ordering, QueueSettings
+from tests.core.partition.queues.build import Partition
+partition = Partition(QueueSettings(ordering=Ordering.KEY, is_fair=True, attempts_max=2, lease_ms=50))
+partition.publish(400)
+hashes = tuple(at * 0x9E3779B97F4A7C15 % 2**63 % 37 for at in range(400))
+specials = [DeliveryOptions(Offset(at), at % 10) for at in range(0, 400, 3)]
+partition.introduce(0, 400, keys=hashes, lanes=hashes, options=specials)
+for turn in range(60):
+    granted = partition.grant(7, worker=f"worker {turn % 5}", elapsed=turn)
+    if granted.offsets:
+        keys = [b"%d" % at for at in granted.offsets]
+        partition.ack(granted.lease, *granted.offsets[::2], processed_keys=keys[::2])
+        partition.settle(granted.lease, list(SettleKind)[turn % 4], *granted.offsets[1::2])
+print([partition.machine.take_rows(), partition.machine.all_rows()])
+"""
+
+
+def test_the_hash_seed_has_no_say() -> None:
+    root = Path(__file__).parents[4]
+    outputs = {
+        subprocess.run(
+            [sys.executable, "-c", SCRIPT],
+            env={**os.environ, "PYTHONHASHSEED": seed, "PYTHONPATH": str(root)},
+            capture_output=True, text=True, check=True, cwd=root,
+        ).stdout
+        for seed in ("1", "2")
+    }  # fmt: skip
+    assert len(outputs) == 1
+    assert len(outputs.pop()) > 10_000

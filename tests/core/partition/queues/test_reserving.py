@@ -1,0 +1,277 @@
+"""Messages that are acknowledged in transactions: nobody else gets them meanwhile, and each has one fate."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import LeaseId, Offset
+from raftmq.core.partition.commands import version_of
+from raftmq.core.partition.producers import OpenTransaction
+from raftmq.core.partition.queues.commands import (
+    Enqueue,
+    Granted,
+    QueueCommand,
+    Refusal,
+    Refused,
+    Reserve,
+    Seek,
+    SettleKind,
+    Status,
+)
+from raftmq.core.partition.queues.group import GroupCounts, QueueCounter, RecordState
+from raftmq.core.partition.queues.settings import RULES, Ordering, QueueRetention, QueueSettings
+from tests.core.partition.queues.build import GROUP, SECRET, Partition
+
+OK, DUPLICATE, LATE = Status.OK, Status.DUPLICATE, Status.LEASE_EXPIRED
+PLAIN = QueueSettings(lease_ms=50)
+
+
+def counts(partition: Partition) -> GroupCounts:
+    return GroupCounts.of(partition.group)
+
+
+@pytest.mark.parametrize("ordering", Ordering)
+def test_they_are_done_once_the_transaction_is_committed(ordering: Ordering) -> None:
+    partition = Partition(QueueSettings(lease_ms=50, ordering=ordering), records=5)
+    granted = partition.grant(3)
+    assert partition.reserve(granted.lease, 0, 2) == (OK, OK)
+    assert (counts(partition).leased, counts(partition).closed) == (3, 0)
+    partition.end(commit=True)
+    assert (counts(partition).leased, list(partition.group.open)) == (1, [1, 3, 4])
+    assert counts(partition).counters[QueueCounter.ACKED] == 2
+
+
+@pytest.mark.parametrize("ordering", Ordering)
+def test_they_are_there_again_at_once_if_it_is_aborted_and_have_not_failed(ordering: Ordering) -> None:
+    partition = Partition(QueueSettings(lease_ms=50, ordering=ordering, attempts_max=1), records=2)
+    partition.reserve(partition.grant().lease, 0, 1)
+    partition.end(commit=False)
+    again = partition.grant()
+    assert (list(again.offsets), again.attempt(0), again.failures(0)) == ([0, 1], 2, 0)
+
+
+def test_no_lease_of_theirs_runs_out_and_nobody_can_settle_or_extend_them() -> None:
+    partition = Partition(PLAIN, records=2)
+    first = partition.grant(2)
+    partition.reserve(first.lease, 0, 1)
+    partition.wait(10_000)
+    assert counts(partition).leased == 2
+    assert not partition.grant().offsets
+    for lease in (first.lease, LeaseId(first.lease + 1)):
+        for kind in SettleKind:
+            assert partition.settle(lease, kind, 0) == (LATE,)
+        assert partition.extend(lease, 1_000) == Refused(Refusal.LEASE_EXPIRED)
+    assert partition.machine.queues.due() == (None, None)
+    partition.end(commit=True)
+    assert not partition.group.open
+
+
+def test_a_repeated_call_is_a_duplicate_as_long_as_the_transaction_has_the_message() -> None:
+    partition = Partition(PLAIN, records=2)
+    first = partition.grant(1)
+    assert partition.reserve(first.lease, 0, 0, 7) == (OK, DUPLICATE, LATE)
+    assert partition.reserve(first.lease, 0) == (DUPLICATE,)
+    assert partition.reserve(first.lease, 0, producer=2) == (LATE,), "it is another one's"
+    partition.end(commit=False)
+    assert partition.reserve(first.lease, 0, epoch=1) == (LATE,), "somebody else may have it by now"
+
+
+def test_nothing_is_reserved_behind_the_end_nor_before_the_end_of_the_transaction_before() -> None:
+    partition = Partition(PLAIN, records=3)
+    granted = partition.grant(3)
+    partition.reserve(granted.lease, 0)
+    refused = Reserve(GROUP, granted.lease, SECRET, (1,), 1, 5)  # type: ignore[arg-type]
+    assert partition.ask(refused) == Refused(Refusal.FENCED)
+    partition.end(epoch=1)
+    assert partition.reserve(granted.lease, 1, epoch=0) == ()
+    assert partition.reserve(granted.lease, 1, epoch=1) == (OK,)
+
+
+def test_the_partition_knows_that_a_transaction_is_open_that_has_written_nothing() -> None:
+    partition = Partition(PLAIN, records=1)
+    partition.reserve(partition.grant().lease, 0)
+    machine = partition.machine
+    state = machine.producers.get(1, machine.log_tick)  # type: ignore[arg-type]
+    assert state is not None
+    assert state.transaction == OpenTransaction(None)
+    assert machine.last_stable_offset == machine.next_offset, "readers do not wait for it"
+    partition.restart()
+    partition.end()
+    assert not partition.group.open
+
+
+def test_its_key_waits_for_the_end() -> None:
+    partition = Partition(QueueSettings(lease_ms=50, ordering=Ordering.KEY))
+    partition.publish(2)
+    partition.introduce(0, 2, keys=(7, 7))
+    partition.reserve(partition.grant().lease, 0)
+    assert not partition.grant().offsets
+    partition.end(commit=False)
+    assert list(partition.grant().offsets) == [0], "before the next one of its key"
+
+
+def test_the_breaker_waits_for_the_end_and_closes_if_it_is_committed() -> None:
+    settings = QueueSettings(lease_ms=1_000, breaker_failures=1, breaker_pause_ms=10, backoff_first_ms=0)
+    partition = Partition(settings, records=3)
+    first = partition.grant(1)
+    partition.settle(first.lease, SettleKind.RETRY, 0)
+    trial = partition.grant(3, elapsed=10)
+    assert len(trial.offsets) == 1, "one at a time"
+    partition.reserve(trial.lease, *trial.offsets)
+    assert not partition.grant(3).offsets
+    partition.end(commit=True)
+    assert len(partition.grant(3).offsets) == 2
+
+
+def test_whoever_seeks_has_the_last_word() -> None:
+    partition = Partition(PLAIN, records=2)
+    partition.reserve(partition.grant().lease, 0, 1)
+    partition.ask(Seek(GROUP, Offset(0)))
+    partition.introduce(0, 2)
+    partition.end(commit=True)
+    assert list(partition.grant().offsets) == [0, 1]
+
+
+def test_the_log_keeps_them_until_the_end() -> None:
+    settings = QueueSettings(lease_ms=50, retention=QueueRetention.DELETE_ON_ACK)
+    partition = Partition(settings, records=3)
+    granted = partition.grant(3)
+    partition.ack(granted.lease, 0)
+    partition.reserve(granted.lease, 1, 2)
+    assert partition.trim(3) == 1
+    partition.end(commit=True)
+    assert partition.trim(3) == 3
+
+
+def test_where_there_is_no_message_nothing_is_delivered_and_nothing_is_counted() -> None:
+    partition = Partition(PLAIN)
+    partition.publish(6)
+    partition.introduce(0, 6, hidden=(0, 2, 3, 5))
+    assert list(partition.group.open) == [1, 4]
+    assert (counts(partition).closed, counts(partition).done) == (4, 0)
+    granted = partition.grant()
+    assert list(granted.offsets) == [1, 4]
+    partition.ack(granted.lease, 1, 4)
+    assert counts(partition).done == 2
+    partition.restart()
+    assert counts(partition).done == 2
+    partition.ask(Seek(GROUP, Offset(4)))
+    partition.introduce(4, 6, hidden=(5,))
+    assert (counts(partition).done, counts(partition).ready) == (0, 1)
+
+
+def test_only_what_older_nodes_cannot_read_has_the_new_version() -> None:
+    plain = Enqueue(GROUP, Offset(0), Offset(2))
+    assert version_of(QueueCommand((plain,))) == 2
+    assert version_of(QueueCommand((plain, Enqueue(GROUP, Offset(2), Offset(3), hidden=(2,))))) == 7
+    assert version_of(QueueCommand((Reserve(GROUP, LeaseId(1), SECRET, (1,), 1, 0),))) == 7  # type: ignore[arg-type]
+
+
+class Workers:
+    """They take messages, and acknowledge them by themselves or in transactions; or die, or let go of them."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = rng = Random(seed)
+        settings = QueueSettings(
+            lease_ms=rng.choice((30, 200)),
+            ordering=rng.choice((*Ordering,)),
+            is_fair=rng.random() < 0.3,
+            attempts_max=0,
+            drain_per_s=rng.choice((0, 0, 2_000)),
+            breaker_failures=rng.choice((0, 0, 4)),
+            breaker_pause_ms=20,
+            backoff_first_ms=5,
+            rules=RULES,
+        )
+        self.partition = Partition(settings)
+        self.epochs = {1: 0, 2: 0}
+        self.leases: list[Granted] = []
+        self.messages: set[int] = set()
+        self.done: set[int] = set()
+        """For good."""
+        self.reserved: dict[int, set[int]] = {1: set(), 2: set()}
+        """By producer."""
+
+    def step(self) -> None:
+        what = self.rng.choice(
+            ("publish", "take", "take", "reserve", "reserve", "ack", "let go", "end", "wait", "restart")
+        )
+        match what:
+            case "publish":
+                self._publish()
+            case "take":
+                self._take()
+            case "end":
+                producer, is_committed = self.rng.choice((1, 2)), self.rng.random() < 0.5
+                self.epochs[producer] += 1
+                self.partition.end(producer, self.epochs[producer], commit=is_committed)
+                if is_committed:
+                    self.done |= self.reserved[producer]
+                self.reserved[producer] = set()
+            case "wait":
+                self.partition.wait(self.rng.choice((1, 10, 60)))
+            case "restart":
+                self.partition.restart()
+            case _ if self.leases:
+                self._settle(what)
+
+    def _publish(self) -> None:
+        """Some of it are ends of transactions, or was aborted: and so is what was written to the log meanwhile."""
+        partition, rng = self.partition, self.rng
+        partition.publish(rng.randint(1, 6))
+        first, after = partition.group.frontier, partition.machine.next_offset
+        hidden = tuple(at for at in range(first, after) if rng.random() < 0.3)
+        hashes = tuple(0 if at in hidden else rng.randint(0, 3) for at in range(first, after))
+        partition.introduce(first, after, keys=hashes, lanes=hashes, hidden=hidden)
+        self.messages |= set(range(first, after)) - set(hidden)
+
+    def _take(self, most: int = 5) -> Granted:
+        granted = self.partition.grant(self.rng.randint(1, most))
+        assert self.messages.issuperset(granted.offsets)
+        assert not self.done.union(*self.reserved.values()) & set(granted.offsets), "each has one fate"
+        if granted.offsets:
+            self.leases.append(granted)
+        return granted
+
+    def _settle(self, what: str) -> None:
+        granted, rng = self.rng.choice(self.leases), self.rng
+        offsets = rng.sample(list(granted.offsets), rng.randint(1, len(granted.offsets)))
+        if what == "reserve":
+            producer, is_late = rng.choice((1, 2)), rng.random() < 0.2
+            epoch = self.epochs[producer] - is_late
+            if epoch >= 0:
+                statuses = self.partition.reserve(granted.lease, *offsets, producer=producer, epoch=epoch)
+                assert is_late is (statuses == ())
+                self.reserved[producer] |= {at for at, status in zip(offsets, statuses, strict=False) if status is OK}
+        else:
+            kind = SettleKind.ACK if what == "ack" else rng.choice((SettleKind.RELEASE, SettleKind.RETRY))
+            statuses = self.partition.settle(granted.lease, kind, *offsets)
+            if kind is SettleKind.ACK:
+                self.done |= {at for at, status in zip(offsets, statuses, strict=True) if status is OK}
+
+    def finish(self) -> None:
+        """All transactions end, and somebody takes what is left."""
+        for producer, epoch in self.epochs.items():
+            self.partition.end(producer, epoch + 1, commit=False)
+            self.reserved[producer] = set()
+        for _ in range(1_000):
+            if not self.partition.group.open:
+                break
+            self.partition.wait(250)
+            granted = self._take(100)
+            self.done.update(granted.offsets)
+            self.partition.ack(granted.lease, *granted.offsets)
+        assert self.done == self.messages
+        assert counts(self.partition).done == len(self.messages)
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_each_message_has_one_fate(seed: int) -> None:
+    workers = Workers(seed)
+    for _ in range(120):
+        workers.step()
+        leased = set(workers.partition.group.offsets_in(RecordState.LEASED))
+        assert leased.issuperset(set().union(*workers.reserved.values())), "people see them as leased"
+    workers.finish()

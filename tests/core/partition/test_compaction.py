@@ -1,0 +1,148 @@
+"""How far a partition is to be compacted: what a fold may ask for, and which deletions it may take."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import LogIndex, Offset, ProducerId, QueueId
+from raftmq.core.partition import commands
+from raftmq.core.partition.commands import FOLD_VERSION, FoldCommand, FoldPoint
+from raftmq.core.partition.compaction import POINTS_MAX, following, old_deletions
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.queues.commands import Configure, QueueCommand, Seek, Sought
+from raftmq.core.partition.queues.settings import QueueSettings
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.state import PoisonEntry, StateKind
+from tests.core.partition.queues.build import GROUP as QUEUE
+from tests.core.partition.queues.build import Partition as QueuePartition
+from tests.core.partition.test_transactions import Partition, record_of
+from tests.states import state_of
+
+SHOP = ProducerId(7)
+
+
+def fold(before: int, index: int, deletions_before: int = 0) -> FoldCommand:
+    return FoldCommand(Offset(before), LogIndex(index), Offset(deletions_before))
+
+
+def ask(log: Partition | QueuePartition, command: commands.PartitionCommand) -> FoldCommand | None:
+    """Apply it, and return the target of then."""
+    builder = log.log if isinstance(log, QueuePartition) else log
+    body, version = commands.encode(command), commands.version_of(command)
+    log.machine.apply(builder.entry(EntryKind.COMMAND, inline=body, version=version))
+    return log.machine.fold
+
+
+def test_a_fold_has_a_version_of_its_own_and_comes_back() -> None:
+    asked = FoldCommand(
+        Offset(300), LogIndex(7), Offset(2), (FoldPoint(Offset(5), 1_000), FoldPoint(Offset(300), 2_000))
+    )
+    assert commands.decode(commands.encode(asked), FOLD_VERSION) == asked
+    assert commands.encode(fold(300, 7)).hex() == "220508ac021007"
+    with pytest.raises(PoisonEntry, match="in a command of version 1"):
+        commands.decode(commands.encode(asked), commands.VERSION)
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        fold(5, 0),
+        fold(5, 2, deletions_before=6),
+        FoldCommand(Offset(5), LogIndex(2), points=(FoldPoint(Offset(6), 1),)),
+        FoldCommand(Offset(5), LogIndex(2), points=(FoldPoint(Offset(4), 1), FoldPoint(Offset(4), 2))),
+        FoldCommand(Offset(5), LogIndex(2), Offset(4), (FoldPoint(Offset(4), 1),)),
+    ],
+)
+def test_a_fold_that_contradicts_itself_is_poison(asked: FoldCommand) -> None:
+    with pytest.raises(PoisonEntry):
+        commands.decode(commands.encode(asked), FOLD_VERSION)
+
+
+def test_the_target_never_falls_and_never_passes_what_is_undecided() -> None:
+    log = Partition()
+    for _ in range(4):
+        log.plain()
+    assert ask(log, fold(3, 4)) == fold(3, 4)
+    assert ask(log, fold(2, 3)) == fold(3, 4), "a leader of old"
+    assert ask(log, fold(4, 9)) == fold(3, 4), "entries that are not there yet"
+    assert ask(log, fold(5, 5)) == fold(3, 4), "records that are not there yet"
+    log.put(record_of(SHOP, 0))
+    log.plain()
+    assert ask(log, fold(5, 9)) == fold(3, 4), "a transaction is open"
+    assert ask(log, fold(4, 9)) == fold(4, 9)
+    log.end(SHOP, 1, commit=False)
+    assert ask(log, fold(6, 11, 2)) == fold(6, 11, 2)
+    assert ask(log, fold(6, 11, 1)) == fold(6, 11, 2)
+
+
+def test_the_target_is_there_again_after_a_restart() -> None:
+    log = Partition()
+    log.plain()
+    asked = following(None, Offset(1), LogIndex(2), Offset(0), log.wall)
+    assert ask(log, asked) == asked
+    again = PartitionMachine()
+    again.restore([(kind, key, value) for kind, key, value in log.machine.take_rows() if value is not None])
+    assert again.fold == asked
+    assert state_of(again) == state_of(log.machine)
+
+
+def test_aborted_transactions_are_known_for_as_long_as_the_log_has_them() -> None:
+    """Also behind the target: a replica that has yet to fold them must leave them out."""
+    log = Partition()
+    log.put(record_of(SHOP, 0))
+    log.end(SHOP, 1, commit=False)
+    log.plain()
+    ask(log, fold(2, 3))
+    assert [one.marker for one in log.machine.transactions] == [1]
+    log.machine.take_rows()
+    log.machine.log_begins(Offset(1))
+    assert [one.marker for one in log.machine.transactions] == [1], "its end is still there"
+    log.machine.log_begins(Offset(2))
+    assert not list(log.machine.transactions)
+    log.plain()
+    assert any(kind is StateKind.ABORTED and value is None for kind, _, value in log.machine.take_rows())
+
+
+def test_queue_groups_hold_the_target_back_and_begin_behind_it() -> None:
+    log = QueuePartition(QueueSettings(), records=4)
+    assert ask(log, fold(1, 2)) is None, "its records are ready"
+    lease = log.grant(2)
+    log.ack(lease.lease, 0)
+    assert ask(log, fold(2, 2)) is None, "one is with a worker"
+    assert ask(log, fold(1, 2)) == fold(1, 2)
+    log.ack(lease.lease, 1)
+    assert ask(log, fold(2, 2)) == fold(2, 2)
+    assert log.ask(Seek(QUEUE, Offset(0))) == Sought(Offset(2))
+    other = QueueId(QUEUE + 1)
+    log.ask_all(*QueueCommand((Configure(other, QueueSettings(), Offset(0)),)).ops)
+    assert log.machine.queues.groups[other].start == 2
+
+
+def test_points_stay_few_and_only_ever_keep_deletions_longer() -> None:
+    rng = Random(5)
+    for _ in range(50):
+        present, asked, wall_ms = None, list[FoldPoint](), 0
+        retention_ms = rng.randint(0, 5_000)
+        before = 0
+        for number in range(60):
+            wall_ms += rng.randint(0, 400)
+            before += rng.randint(0, 3)
+            gone = Offset(0) if present is None else old_deletions(present, wall_ms, retention_ms)
+            exact = max([0, *(point.before for point in asked if point.wall_ms + retention_ms <= wall_ms)])
+            assert gone <= exact, "a deletion goes before its time"
+            if before > (0 if present is None else present.before):
+                asked.append(FoldPoint(Offset(before), wall_ms))
+            present = following(present, Offset(before), LogIndex(number + 1), gone, wall_ms)
+            commands.checked_fold(present)
+            assert len(present.points) <= POINTS_MAX
+            assert not asked or present.deletions_before == before or present.points[-1] == asked[-1]
+        assert present is not None
+        assert old_deletions(present, wall_ms + retention_ms, retention_ms) == before
+
+
+def test_deletions_wait_anew_after_a_restore() -> None:
+    present = following(None, Offset(5), LogIndex(6), Offset(0), 1_000)
+    assert old_deletions(present, 3_000, 1_000) == 5
+    assert old_deletions(present, 3_000, 1_000, restored_ms=2_500) == 0

@@ -1,0 +1,236 @@
+"""Transactions in one partition: what readers see at each moment, who is refused, and that restarts change nothing."""
+
+from __future__ import annotations
+
+import dataclasses
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
+from raftmq.core.partition import commands
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.message_ids import Overlay
+from raftmq.core.partition.producers import EXPIRY_MS, Duplicate, LogPosition, knows_end
+from raftmq.core.partition.transactions import is_seen
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_end
+from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.state import PoisonEntry
+from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError
+from raftmq.node.interfaces import BatchRow
+from raftmq.v1 import types_pb2
+from tests.core.partition.test_partition_machine import LogBuilder
+from tests.states import restarted
+
+SHOP, TILL = ProducerId(7), ProducerId(8)
+
+
+def record_of(producer: ProducerId, epoch: int, message_id: str = "") -> CheckedBatch:
+    """A plain record in a transaction, as the broker makes a batch of it."""
+    plain = check_batch(make_batch([types_pb2.Record(value=b"v")], message_id=message_id), max_batch_bytes=2**20)
+    return in_transaction(plain, types_pb2.Transaction(producer_id=producer, producer_epoch=epoch))
+
+
+def numbered(producer: ProducerId, epoch: int, sequence: int) -> CheckedBatch:
+    """A batch of a producer that counts."""
+    batch = make_batch([types_pb2.Record()], producer_id=producer, producer_epoch=epoch, first_sequence=sequence)
+    batch.header.flags = 1
+    transaction = types_pb2.Transaction(producer_id=producer, producer_epoch=epoch)
+    return check_batch(batch, max_batch_bytes=2**20, transaction=transaction)
+
+
+class Partition(LogBuilder):
+    """A log, its state machine, and all that lies in it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.machine = PartitionMachine()
+        self.rows: list[BatchRow] = []
+
+    def put(self, batch: CheckedBatch) -> LogEntry:
+        entry = self.entry(
+            EntryKind.DATA, version=batch.version, inline=batch.header_bytes, payload=batch.payload, count=batch.count
+        )
+        self.machine.apply(entry)
+        self.rows.append(BatchRow.of(entry))
+        return entry
+
+    def plain(self) -> None:
+        entry = self.data(1)
+        self.machine.apply(entry)
+        self.rows.append(BatchRow.of(entry))
+
+    def end(self, producer: ProducerId, epoch: int, *, commit: bool) -> None:
+        self.put(transaction_end(producer, epoch, 3, self.wall, commit=commit))
+
+    def seen(self) -> list[int]:
+        """Offsets that readers see now."""
+        stable = self.machine.last_stable_offset
+        aborted = self.machine.transactions.aborted_in(Offset(0), stable)
+        return [row.base_offset for row in self.rows if row.base_offset < stable and is_seen(row, aborted)]
+
+
+def test_readers_end_before_an_open_transaction_and_never_see_an_aborted_one() -> None:
+    log = Partition()
+    log.plain()
+    log.put(record_of(SHOP, 0))
+    log.plain()
+    log.put(record_of(TILL, 0))
+    assert (log.machine.last_stable_offset, log.seen()) == (1, [0])
+    log.end(SHOP, 1, commit=True)
+    assert (log.machine.last_stable_offset, log.seen()) == (3, [0, 1, 2])
+    log.plain()
+    log.end(TILL, 1, commit=False)
+    assert (log.machine.last_stable_offset, log.seen()) == (7, [0, 1, 2, 5])
+    log.put(record_of(TILL, 1))
+    log.end(TILL, 2, commit=True)
+    assert log.seen() == [0, 1, 2, 5, 7], "what was aborted before hides nothing of a later transaction"
+
+
+def test_the_end_fences_what_comes_late() -> None:
+    log = Partition()
+    log.put(numbered(SHOP, 0, 0))
+    log.put(numbered(SHOP, 0, 1))
+    log.end(SHOP, 1, commit=False)
+    for late in (numbered(SHOP, 0, 2), record_of(SHOP, 0)):
+        with pytest.raises(FencedProducer):
+            log.machine.producers.decide(late, log.tick)
+    assert log.machine.producers.decide(numbered(SHOP, 1, 0), log.tick)
+
+
+def test_a_producer_that_keeps_its_epoch_goes_on_counting() -> None:
+    log = Partition()
+    log.put(numbered(SHOP, 0, 0))
+    log.end(SHOP, 0, commit=True)
+    assert isinstance(log.machine.producers.decide(numbered(SHOP, 0, 0), log.tick), Duplicate)
+    log.put(numbered(SHOP, 0, 1))
+    assert log.machine.last_stable_offset == 2
+
+
+def test_an_open_transaction_refuses_other_batches_of_its_producer() -> None:
+    log = Partition()
+    log.put(numbered(SHOP, 0, 0))
+    outside = check_batch(
+        make_batch([types_pb2.Record()], producer_id=SHOP, first_sequence=1), max_batch_bytes=2**20
+    )  # fmt: skip
+    with pytest.raises(InvalidArgument):
+        log.machine.producers.decide(outside, log.tick)
+    with pytest.raises(NotReady):
+        log.machine.producers.decide(numbered(SHOP, 1, 0), log.tick)
+
+
+def test_an_end_is_in_the_log_once() -> None:
+    log = Partition()
+    log.put(record_of(SHOP, 0))
+    log.end(SHOP, 1, commit=True)
+    assert knows_end(log.machine.producers.get(SHOP, log.tick), 1)
+    with pytest.raises(PoisonEntry):
+        log.end(SHOP, 1, commit=True)
+
+
+def test_a_message_id_counts_in_its_transaction_alone() -> None:
+    """What was sent in a transaction that was aborted is new in the next one."""
+    log = Partition()
+    log.put(record_of(SHOP, 0, "4711"))
+    overlay = Overlay(log.machine.producers, log.machine.message_ids)
+    assert isinstance(overlay.decide(record_of(SHOP, 0, "4711"), log.tick), Duplicate)
+    log.end(SHOP, 1, commit=False)
+    assert not isinstance(overlay.decide(record_of(SHOP, 1, "4711"), log.tick), Duplicate)
+
+
+def test_a_transaction_is_not_forgotten_while_it_is_open() -> None:
+    log = Partition()
+    log.put(record_of(SHOP, 0))
+    log.machine.apply(log.entry(EntryKind.NOOP, elapsed=2 * EXPIRY_MS))
+    assert log.machine.last_stable_offset == 0
+    assert log.machine.producers.get(SHOP, log.tick) is not None
+    log.end(SHOP, 1, commit=True)
+    assert log.seen() == [0]
+
+
+def test_a_trim_ends_before_an_open_transaction_and_takes_the_memory_of_aborted_ones() -> None:
+    log = Partition()
+    log.put(record_of(SHOP, 0))
+    log.end(SHOP, 1, commit=False)
+    log.put(record_of(TILL, 0))
+    trim = commands.TrimCommand(Offset(3), LogIndex(log.index))
+    log.machine.apply(log.command(trim))
+    assert (log.machine.log_start_offset, log.machine.raft_start) == (2, 1)
+    assert not list(log.machine.transactions)
+    log.end(TILL, 1, commit=True)
+    log.machine.apply(log.command(trim))
+    assert log.machine.log_start_offset == 3
+
+
+def test_a_leader_decides_as_if_all_it_proposed_were_applied() -> None:
+    log = Partition()
+    overlay = Overlay(log.machine.producers, log.machine.message_ids)
+    batch = record_of(SHOP, 0)
+    overlay.note(batch, LogPosition(Offset(0), LogIndex(1), Term(1), WallMs(0), 0))
+    state = overlay.producer(SHOP, 0)
+    assert state is not None
+    assert state.transaction is not None
+    overlay.note_end(SHOP, 1, LogIndex(2), 0)
+    assert knows_end(overlay.producer(SHOP, 0), 1)
+    with pytest.raises(FencedProducer):
+        overlay.decide(batch, 0)
+    log.put(batch)
+    log.end(SHOP, 1, commit=False)
+    overlay.applied(LogIndex(2))
+    assert overlay.producer(SHOP, 0) == log.machine.producers.get(SHOP, 0)
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_restart_anywhere_changes_nothing(seed: int) -> None:
+    """Random transactions of three producers beside plain records: a machine that is restored from its rows at any
+    moment goes on as the one that never stopped, and readers see what was committed, in order."""
+    rng, log = Random(seed), Partition()
+    epochs, opened = dict.fromkeys((SHOP, TILL, ProducerId(9)), 0), dict[ProducerId, list[int]]()
+    committed: list[int] = []
+    stable = Offset(0)
+    for _ in range(120):
+        producer = rng.choice(list(epochs))
+        what = rng.random()
+        if what < 0.3:
+            committed.append(log.offset)
+            log.plain()
+        elif what < 0.7:
+            opened.setdefault(producer, []).append(log.offset)
+            log.put(record_of(producer, epochs[producer]))
+        elif producer in opened:
+            epochs[producer] += 1
+            commit = rng.random() < 0.6
+            ended = opened.pop(producer)
+            committed += ended if commit else []
+            log.end(producer, epochs[producer], commit=commit)
+        if rng.random() < 0.1:
+            log.machine = restarted(log.machine)
+        assert log.machine.last_stable_offset >= stable, "it never falls"
+        stable = log.machine.last_stable_offset
+        assert log.seen() == sorted(offset for offset in committed if offset < stable)
+    assert stable == min([log.offset, *(offsets[0] for offsets in opened.values())])
+
+
+def test_batches_of_a_transaction_need_its_word() -> None:
+    batch = make_batch([types_pb2.Record()], producer_id=SHOP)
+    batch.header.flags = 1
+    other = types_pb2.Transaction(producer_id=TILL)
+    for transaction in (None, other):
+        with pytest.raises(RaftmqError):
+            check_batch(batch, max_batch_bytes=2**20, transaction=transaction)
+    plain = make_batch([types_pb2.Record()], producer_id=TILL)
+    with pytest.raises(RaftmqError):
+        check_batch(plain, max_batch_bytes=2**20, transaction=other)
+
+
+def test_rows_say_what_is_open() -> None:
+    log = Partition()
+    log.put(record_of(SHOP, 0))
+    state = log.machine.producers.get(SHOP, 0)
+    assert state is not None
+    assert type(state).decode(state.encode()) == state
+    only_acknowledges = dataclasses.replace(
+        state, transaction=dataclasses.replace(state.transaction, first_offset=None)
+    )
+    assert type(state).decode(only_acknowledges.encode()) == only_acknowledges

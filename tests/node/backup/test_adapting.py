@@ -1,0 +1,81 @@
+"""What was under way when a backup was made: its log ends it before the new cluster begins."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import LogIndex, Offset, PartitionId, ProducerId, Term
+from raftmq.core.consumer_groups.commands import Commit
+from raftmq.core.consumer_groups.types import Position, TopicPartition
+from raftmq.core.raft.types import EntryKind
+from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
+from raftmq.core.transactions.commands import VERSION, Changes, End, Enlist, TakeOver, encode
+from raftmq.core.transactions.machine import TransactionsMachine
+from raftmq.core.transactions.transaction import State
+from raftmq.node.backup.adapting import Continued, adapt, regrouped
+from tests.core.consumer_groups.build import Log, joining, key
+from tests.core.partition.test_transactions import SHOP, TILL, Partition, numbered
+
+
+def sealed(entry: LogEntry) -> LogEntry:
+    """As it would lie in a real log."""
+    return seal(
+        previous_chain=CHAIN_START, index=entry.index, term=entry.term, kind=entry.kind, version=entry.version,
+        base_offset=entry.base_offset, count=entry.count, log_tick=entry.log_tick, wall_ms=entry.wall_ms,
+        inline=entry.inline, payload=entry.payload,
+    )  # fmt: skip
+
+
+def test_open_transactions_of_a_partition_are_aborted() -> None:
+    partition = Partition()
+    partition.put(numbered(SHOP, 3, 0))
+    partition.end(SHOP, 4, commit=True)
+    partition.put(numbered(SHOP, 4, 0))
+    last = partition.put(numbered(TILL, 0, 0))
+    machine = partition.machine
+    log = Continued(sealed(last))
+    adapt(log, machine, {})
+    for entry in log.added:
+        machine.apply(entry)
+    assert machine.last_stable_offset == machine.next_offset == 6
+    assert {(one.producer_id, one.first_offset) for one in machine.transactions} == {(SHOP, 2), (TILL, 3)}
+    again = Continued(log.end)
+    adapt(again, machine, {})
+    assert not again.added
+
+
+def test_users_cannot_go_on_with_what_was_open_at_a_coordinator() -> None:
+    machine = TransactionsMachine()
+    bills = TopicPartition(1, PartitionId(0))
+    changes = (
+        ("open", TakeOver(60_000, SHOP)),
+        ("open", Enlist(SHOP, 0, (bills,))),
+        ("committed", TakeOver(60_000, TILL)),
+        ("committed", Enlist(TILL, 0, (bills,))),
+        ("committed", End(TILL, 0, True, ProducerId(9))),
+    )
+    first = seal(
+        previous_chain=CHAIN_START, index=LogIndex(1), term=Term(1), kind=EntryKind.COMMAND, version=VERSION,
+        base_offset=Offset(0), count=0, log_tick=5, wall_ms=5, inline=encode(Changes(changes)),
+    )  # fmt: skip
+    machine.apply(first)
+    continued = Continued(first)
+    adapt(continued, machine, {})
+    for entry in continued.added:
+        machine.apply(entry)
+    states = {name: (known.state, known.epoch) for name, known in machine.transactions.items()}
+    assert states == {"open": (State.ABORTING, 1), "committed": (State.COMMITTING, 1)}
+
+
+def test_consumer_groups_begin_without_members_and_behind_no_end() -> None:
+    log = Log()
+    log.do(joining("one"))
+    log.do(Commit("one", 1, ((key(0), Position(10)), (key(1), Position(3, "kept")))))
+    log.do(Commit("one", 1, ((key(1), Position(9)),), producer_id=ProducerId(1001), producer_epoch=4))
+    (changes,) = regrouped(log.machine, {key(0): Offset(7), key(1): Offset(7)})
+    for name, change in changes.changes:
+        log.do(change, group=name)
+    assert not log.group.members
+    assert not log.group.pending, "the backup may lack the end of this transaction"
+    assert {where: offset.position for where, offset in log.group.offsets.items()} == {
+        key(0): Position(7), key(1): Position(3, "kept"),
+    }  # fmt: skip
+    assert list(regrouped(log.machine, {key(0): Offset(7)})) == []

@@ -1,0 +1,260 @@
+"""From a running cluster to a new one: what was acknowledged is there, and goes on where it was."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from raftmq.common.auth.scram import Verifier
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, PartitionId
+from raftmq.core.metadata.events import PartitionAssigned, PartitionsAdded, TopicDeleted
+from raftmq.core.metadata.users import AccessKeyMade, ClusterSecretSet, UserSet
+from raftmq.errors import NotReady
+from raftmq.node.backup.contents import check, open_backup
+from raftmq.node.backup.files import DamagedBackup, NoBackup, read_manifest
+from raftmq.node.backup.restoring import plan_restore
+from raftmq.node.controller.formation import Formation
+from raftmq.node.replica.leader.append import Ack
+from raftmq.node.replica.log_maintenance import Retention
+from tests.node.backup.cluster import (
+    NOW_MS,
+    RESTORE_ID,
+    RESTORED_MS,
+    TOPIC,
+    Lacking,
+    Running,
+    back_up,
+    config,
+    created,
+    disk,
+    impatient,
+    restored,
+    running,
+    started,
+)
+from tests.node.replica.world import GROUP
+
+
+def produce(source: Running, *values: bytes, sequence: int | None = None, message_id: str = "") -> None:
+    """One batch that is acknowledged."""
+    producer = (0, 0, 0) if sequence is None else (7, 0, sequence)
+    answers = source.world.produce(source.world.elect(), *values, producer=producer, message_id=message_id)
+    assert source.world.run(5_000, lambda: bool(answers))
+    assert isinstance(answers[0], Ack)
+
+
+async def test_a_new_cluster_has_the_records_and_knows_who_sent_them(tmp_path: Path) -> None:
+    source = running()
+    for number in range(5):
+        produce(source, b"%d" % number, sequence=number)
+    produce(source, b"named", message_id="only-once")
+    source.world.crash(1)  # one node is away
+    await back_up(source, tmp_path / "b")
+
+    world = started(restored(tmp_path / "b", config(1, 2, 3)))
+    leader = world.elect()
+    assert world.group(leader).machine.next_offset == 6
+    again = world.produce(leader, b"4", producer=(7, 0, 4))
+    named = world.produce(leader, b"named", message_id="only-once")
+    new = world.produce(leader, b"5", producer=(7, 0, 5))
+    assert world.run(5_000, lambda: bool(again and named and new))
+    offsets = [(answer.base_offset, answer.duplicate) for answer in (*again, *named, *new) if isinstance(answer, Ack)]
+    assert offsets == [(4, True), (5, True), (6, False)]
+    assert world.run(5_000, world.equal)
+
+
+async def test_what_is_acknowledged_while_it_is_made_may_be_missing_and_harms_nothing(tmp_path: Path) -> None:
+    source = running()
+    produce(source, b"before")
+    source.before_log = lambda: produce(source, b"meanwhile")
+    await back_up(source, tmp_path / "b")
+    verdict = check(tmp_path / "b")
+    assert verdict.is_sound
+    assert [partition.next_offset for partition in verdict.partitions] == [1]
+
+
+async def test_a_log_that_loses_its_beginning_meanwhile_is_taken_anew(tmp_path: Path) -> None:
+    source = running()
+    for _ in range(30):
+        produce(source, bytes(1_000))
+    trimmed = False
+
+    def trim() -> None:
+        nonlocal trimmed
+        if not trimmed:
+            trimmed = True
+            source.world.retain(Retention(size_bytes=5_000))
+            assert source.world.run(600_000, lambda: source.world.group(source.world.elect()).row.raft_start > 1)
+
+    source.before_log = trim
+    await back_up(source, tmp_path / "b")
+    verdict = check(tmp_path / "b")
+    assert verdict.is_sound
+    assert verdict.partitions[0].first_offset > 0
+    assert len(source.states) == 2
+
+
+async def test_topics_that_are_made_or_deleted_meanwhile_are_left_out_as_a_whole(tmp_path: Path) -> None:
+    source = running()
+    produce(source, b"kept")
+    source.metadata.add(created(2, "deleted", 2))
+
+    def change() -> None:
+        if len(source.metadata.entries) == 5:
+            source.metadata.add(TopicDeleted(2))
+            source.metadata.add(created(3, "late", 3, 4))
+
+    source.before_log = change
+    await back_up(source, tmp_path / "b")
+    backup = open_backup(tmp_path / "b")
+    assert [partition.topic.name for partition in backup.partitions] == [TOPIC]
+    assert [topic.name for topic in backup.left_out] == ["late"]
+    image = plan_restore(backup, config(1, 2, 3), RESTORE_ID).image
+    assert sorted(image.topics) == [TOPIC]
+    assert image.next_group_id == 5, "numbers are never given twice"
+
+
+class Growing(Running):
+    """The topic gets a second partition, with the records of the first, while the log of the first is read."""
+
+    def grow(self) -> None:
+        self.before_log = lambda: None
+        assigned = PartitionAssigned(GroupId(2), PartitionId(1), (disk(1), disk(2), disk(3)))
+        self.metadata.add(PartitionsAdded(1, (assigned,), NOW_MS))
+
+    async def log_end(self, group_id: int) -> int:
+        return await super().log_end(GROUP if group_id == 2 else group_id)
+
+    def read_state(self, _group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
+        return super().read_state(GROUP, min_index, node_id)
+
+
+class Headless(Running):
+    """Nobody knows the metadata."""
+
+    async def log_end(self, _group_id: int) -> int:
+        raise NotReady("no controller")
+
+
+async def test_a_topic_that_gets_partitions_meanwhile_is_there_with_all_of_them(tmp_path: Path) -> None:
+    old = running()
+    source = Growing(old.world, old.metadata)
+    produce(source, b"one")
+    source.before_log = source.grow
+    await back_up(source, tmp_path / "backup")
+    backup = open_backup(tmp_path / "backup")
+    assert backup.left_out == ()
+    assert [(held.topic.name, held.partition.partition) for held in backup.partitions] == [(TOPIC, 0), (TOPIC, 1)]
+
+
+async def test_users_are_in_a_backup_which_only_its_owner_may_read(tmp_path: Path) -> None:
+    source = running()
+    produce(source, b"one")
+    user = UserSet("billing", 1, (Verifier("SCRAM-SHA-256", b"salt", 4096, b"stored", b"server"),))
+    source.metadata.add(ClusterSecretSet(b"secret"))
+    source.metadata.add(user)
+    source.metadata.add(key := AccessKeyMade("RMQK1", "billing", "seed", 1))
+    await back_up(source, tmp_path / "b")
+    users = plan_restore(open_backup(tmp_path / "b"), config(1, 2, 3), RESTORE_ID).image.users
+    assert (users.secret, users.by_name, users.keys) == (b"secret", {"billing": user}, {"RMQK1": key})
+    written = [tmp_path / "b", *(tmp_path / "b").rglob("*")]
+    assert {path.stat().st_mode & 0o777 for path in written if path.is_dir()} == {0o700}
+    assert {path.stat().st_mode & 0o777 for path in written if path.is_file()} == {0o600}
+
+
+async def test_partitions_that_nobody_can_read_are_named_and_the_others_are_whole(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The restored cluster has them without records, can use them, and no group is ahead of them."""
+    impatient(monkeypatch)
+    old = running()
+    source = Lacking(old.world, old.metadata)
+    source.metadata.add(created(2, "clicks", 2, 3), created(3, "views", 4))
+    produce(source, b"value")
+    manifest = await back_up(source, tmp_path / "b")
+    assert [(one.topic, one.partition, one.problem) for one in manifest.missing] == [
+        ("clicks", 1, "its disk is lost"), ("views", 0, "its disk is lost"),
+    ]  # fmt: skip
+    assert read_manifest(tmp_path / "b") == manifest
+    assert sorted(path.name for path in (tmp_path / "b" / "partitions").iterdir()) == ["1", "2"]
+
+    verdict = check(tmp_path / "b")
+    assert (verdict.is_sound, verdict.is_damaged) == (False, False)
+    backup = open_backup(tmp_path / "b")
+    assert (backup.missing, backup.left_out) == (manifest.missing, ())
+    assert list(backup.ends().values()) == [1, 1, 0, 0]
+
+    stores = restored(tmp_path / "b", config(1, 2, 3))
+    for store in stores.values():
+        fresh = {row.group: row for row in store.replicas()}[GroupId(4)]
+        assert (fresh.suspect, len(fresh.memberships[0][1].voters)) == (False, 3)
+    world = started(stores)
+    assert world.group(world.elect()).machine.next_offset == 1
+
+
+async def test_a_backup_without_the_controller_fails(tmp_path: Path) -> None:
+    source = Headless((old := running()).world, old.metadata)
+    with pytest.raises(NotReady):
+        await back_up(source, tmp_path / "b")
+    with pytest.raises(NoBackup, match="broken off"):
+        read_manifest(tmp_path / "b")
+    with pytest.raises(NoBackup, match="broken off"):
+        await back_up(source, tmp_path / "b")
+
+
+async def test_what_is_restored_is_as_young_as_the_restore(tmp_path: Path) -> None:
+    """Else retention removes what an old backup has, before anybody can decide on it."""
+    source = running()
+    produce(source, b"value")
+    await back_up(source, tmp_path / "b")
+    backup = open_backup(tmp_path / "b")
+    formation = plan_restore(backup, config(1, 2, 3), RESTORE_ID).formation
+    assert Formation.decode(formation.encode()).restored_ms == RESTORED_MS
+
+
+async def test_damage_anywhere_is_found(tmp_path: Path) -> None:
+    source = running()
+    produce(source, b"value")
+    await back_up(source, tmp_path / "b")
+    assert check(tmp_path / "b").is_sound
+    for file in ("manifest.json", "metadata", "partitions/1"):
+        path = tmp_path / "b" / file
+        whole = path.read_bytes()
+        for damaged in (whole[:-3], whole + b"x", *(_flipped(whole, at) for at in range(0, len(whole), 7))):
+            path.write_bytes(damaged)
+            with suppress(DamagedBackup, NoBackup):
+                assert not check(tmp_path / "b").is_sound, f"{file} is damaged"
+        path.write_bytes(whole)
+    assert check(tmp_path / "b").is_sound
+
+
+def _flipped(data: bytes, at: int) -> bytes:
+    return data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]
+
+
+async def test_all_replicas_of_a_new_cluster_begin_with_one_log(tmp_path: Path) -> None:
+    source = running()
+    produce(source, b"value")
+    await back_up(source, tmp_path / "b")
+    stores = restored(tmp_path / "b", config(1, 2, 3))
+    for group in (CONTROLLER_GROUP, GROUP):
+        rows = [next(row for row in store.replicas() if row.group == group) for store in stores.values()]
+        ends = {list(store.scan_headers(row.generation, row.raft_start))[-1].chain
+                for store, row in zip(stores.values(), rows, strict=True)}  # fmt: skip
+        assert len(ends) == 1
+        assert len({(row.hard_state, row.memberships, row.commit_index) for row in rows}) == 1
+        [(_, members)] = rows[0].memberships
+        assert {member.store for member in members.voters} == {store.identity.store_id for store in stores.values()}
+    assert not {NodeId(store.identity.store_id) for store in stores.values()} & {101, 102, 103}, "new disks"
+
+
+async def test_producer_ids_that_were_allocated_after_the_backup_are_not_allocated_again(tmp_path: Path) -> None:
+    await back_up(running(), tmp_path)
+    backup = open_backup(tmp_path)
+    skipped = (
+        plan_restore(backup, config(1), RESTORE_ID).image.next_producer_id - backup.metadata.image.next_producer_id
+    )
+    assert skipped > (RESTORED_MS - NOW_MS) // 1000 * 100

@@ -1,0 +1,113 @@
+"""Backups of a cluster that truncates its metadata log."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftmq.common.ids import CONTROLLER_GROUP, Generation, LogIndex
+from raftmq.core.metadata.events import ClusterVersionRaised
+from raftmq.core.metadata.features import METADATA_SNAPSHOTS
+from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.metadata.quota import ClientQuotaSet
+from raftmq.core.raft.types import Membership, SnapshotMeta
+from raftmq.errors import PreconditionFailed, Unavailable
+from raftmq.node.backup.contents import open_backup
+from raftmq.node.backup.files import CUT_FORMAT, MANIFEST, DamagedBackup, PartFile, read_parts
+from raftmq.node.backup.restoring import plan_restore
+from raftmq.node.interfaces import Anchor, SnapshotEntries, SnapshotHead
+from raftmq.node.replica.snapshots.outgoing import OutgoingSnapshot
+from raftmq.node.transport.snapshot_codec import encode_part
+from tests.node.backup.cluster import RESTORE_ID, Running, back_up, config, disk, restored, running, started
+
+
+class Truncating(Running):
+    """The metadata log begins at `start`."""
+
+    def __init__(self) -> None:
+        old = running()
+        super().__init__(old.world, old.metadata)
+        self.metadata.add(ClusterVersionRaised(METADATA_SNAPSHOTS))
+        self.start = LogIndex(1)
+        self.parts_max: int | None = None
+        """The stream of a snapshot ends after this many parts."""
+
+    def change(self) -> None:
+        self.metadata.add(ClientQuotaSet(f"client-{len(self.metadata.entries)}", 1))
+
+    def truncate(self) -> None:
+        for _ in range(3):
+            self.change()
+        self.start = LogIndex(len(self.metadata.entries) - 1)
+
+    def replayed(self) -> MetadataMachine:
+        machine = MetadataMachine()
+        for entry in self.metadata.entries:
+            machine.apply(entry)
+        return machine
+
+    async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]:
+        if group_id == CONTROLLER_GROUP and first < self.start:
+            raise PreconditionFailed("the metadata log is truncated")
+        return await super().read_log(group_id, first, last)
+
+    async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
+        if group_id != CONTROLLER_GROUP:
+            async for data in super().read_state(group_id, min_index, node_id):
+                yield data
+            return
+        removed, *kept = self.metadata.entries[self.start - 2 :]
+        meta = SnapshotMeta(kept[-1].index, kept[-1].term, Membership(frozenset({disk(1)})))
+        head = SnapshotHead(meta, kept[-1].chain, self.start, Anchor(removed.term, removed.chain), self.start)
+        state = OutgoingSnapshot(Generation(1), head, self.replayed().all_rows()).ending(part_bytes=100)
+        for part in [head, *state, *(SnapshotEntries((entry,)) for entry in kept)][: self.parts_max]:
+            yield encode_part(part).SerializeToString()
+
+
+@pytest.mark.parametrize(
+    ("before", "during"), [("truncate", "change"), ("change", "truncate"), ("truncate", "truncate")]
+)
+async def test_a_restored_cluster_has_the_newest_metadata(tmp_path: Path, before: str, during: str) -> None:
+    source = Truncating()
+    getattr(source, before)()
+    source.before_log = getattr(source, during)
+    await back_up(source, tmp_path)
+    backup = open_backup(tmp_path)
+    assert backup.metadata.image == source.replayed().image
+    assert json.loads((tmp_path / MANIFEST).read_bytes())["format"] == CUT_FORMAT
+
+    planned = plan_restore(backup, config(1, 2, 3), RESTORE_ID).image
+    world = started(restored(tmp_path, config(1, 2, 3)))
+    for node in world.nodes.values():
+        group = node.replicas.group(CONTROLLER_GROUP)
+        assert group is not None
+        assert isinstance(group.machine, MetadataMachine)
+        assert group.row.raft_start == source.start
+        assert group.machine.image.at(planned.version) == planned
+
+
+async def test_a_snapshot_that_ends_early_fails_the_backup(tmp_path: Path) -> None:
+    source = Truncating()
+    source.truncate()
+    source.parts_max = -1
+    with pytest.raises(Unavailable, match="incomplete snapshot"):
+        await back_up(source, tmp_path)
+
+
+@pytest.mark.parametrize("lost", [0, 1, -3, -1], ids=["head", "state", "end", "last entry"])
+async def test_a_metadata_file_that_lacks_a_part_is_damaged(tmp_path: Path, lost: int) -> None:
+    source = Truncating()
+    source.truncate()
+    manifest = await back_up(source, tmp_path)
+    parts = list(read_parts(tmp_path, manifest.files[0]))
+    del parts[lost]
+    file = PartFile(tmp_path, CONTROLLER_GROUP)
+    file.append(parts)
+    files = (file.finish("", 0, manifest.files[0].last_index), *manifest.files[1:])
+    (tmp_path / MANIFEST).write_bytes(replace(manifest, files=files).encode())
+    with pytest.raises(DamagedBackup, match="the metadata"):
+        open_backup(tmp_path)

@@ -1,0 +1,370 @@
+"""Who may call what: every method has a row, and only the names in a request decide."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import product
+from typing import Any
+
+import pytest
+from google.protobuf.descriptor import Descriptor
+from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+
+from raftmq.common.auth.callers import ANONYMOUS, NODE, Caller
+from raftmq.common.auth.permissions import Permissions
+from raftmq.common.auth.producer_ids import ProducerOwners
+from raftmq.common.auth.roles import Role, rules_of
+from raftmq.common.auth.rules import ALL_OPERATIONS, Operation, Resource, Rule
+from raftmq.common.auth.scram import make_verifiers
+from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.events import ClusterVersionRaised
+from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind
+from raftmq.core.metadata.features import AMQP
+from raftmq.core.metadata.queue_groups import QueueGroupSet
+from raftmq.core.metadata.users import UserSet
+from raftmq.core.records.batch import make_batch
+from raftmq.errors import PermissionDenied, RaftmqError, Unauthenticated, UnknownTopic
+from raftmq.node.broker.dispatch.methods import full_name, services
+from raftmq.node.broker.group_admin import Lag
+from raftmq.node.broker.monitoring.activity import Activity
+from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authorizer import EVERY_NAME, ITSELF, LISTS, NEEDS, WAITING, Authorizer
+from raftmq.settings import QueueSettings
+from raftmq.v1 import access_pb2, admin_pb2, broker_pb2, exchanges_pb2, groups_pb2, queue_pb2, types_pb2
+from tests.clock import LoopClock
+from tests.node.broker.cluster import Node
+from tests.node.broker.test_group_service import lead
+
+READ, WRITE, DESCRIBE = int(Operation.READ), int(Operation.WRITE), int(Operation.DESCRIBE)
+TOPIC, GROUP, EXCHANGE = Resource.TOPIC, Resource.GROUP, Resource.EXCHANGE
+BILLING, ADMIN = Caller.user("billing"), Caller.user("admin")
+METHODS = {f"{service.name}.{method.name}": method for service in services() for method in service.methods}
+
+
+@pytest.fixture
+def guarded(node: Node) -> Node:
+    """A node on which only rules allow anything, but to admin."""
+    node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
+    return node
+
+
+def allow(node: Node, *rules: Rule) -> None:
+    node.cluster.image = node.cluster.image.replay(RulesSet(rules))
+    assert node.calls.authorizer is not None
+    node.calls.authorizer.rules_changed()
+
+
+async def called(node: Node, method: str, request: Any, caller: Caller) -> bytes:
+    return await node.calls.serve(f"/raftmq.v1.{method.replace('.', '/')}", request.SerializeToString(), 5_000, caller)
+
+
+async def refused(node: Node, method: str, request: Any, caller: Caller) -> RaftmqError:
+    with pytest.raises(RaftmqError) as error:
+        await called(node, method, request, caller)
+    return error.value
+
+
+# -- the table ---------------------------------------------------------------------------------------------------------
+
+
+def test_every_method_has_a_row() -> None:
+    """A method without one is refused to everybody."""
+    assert sorted(NEEDS) == sorted(METHODS), (
+        "give each method what it needs in raftmq/node/broker/security/authorizer.py"
+    )
+    assert LISTS.keys() | WAITING <= METHODS.keys()
+
+
+def _has(message: Descriptor, path: str) -> bool:
+    name, _, rest = path.partition(".")
+    field = message.fields_by_name.get(name.removesuffix("[]"))
+    return (
+        field is not None
+        and field.is_repeated == name.endswith("[]")
+        and (_has(field.message_type, rest) if rest else field.message_type is None)
+    )
+
+
+def test_the_fields_of_the_table_exist() -> None:
+    for method, needs in NEEDS.items():
+        for need in needs or ():
+            assert (need.resource is Resource.CLUSTER) == (not need.field), method
+            assert not (need.field and METHODS[method].client_streaming), f"{method}: its requests are calls"
+            assert need.field in ("", EVERY_NAME) or _has(METHODS[method].input_type, need.field), (
+                f"{method}: {need.field}"
+            )
+    for method, lists in LISTS.items():
+        for rows, names in lists.items():
+            fields = (f"{rows}[]" if name == ITSELF else f"{rows}[].{name}" for name in names)
+            assert all(_has(METHODS[method].output_type, field) for field in fields), method
+
+
+async def test_a_method_without_a_row_is_refused(guarded: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert guarded.calls.authorizer is not None
+    monkeypatch.delitem(guarded.calls.authorizer._checks, "/raftmq.v1.Broker/GetServerInfo")
+    error = await refused(guarded, "Broker.GetServerInfo", broker_pb2.GetServerInfoRequest(), ADMIN)
+    assert isinstance(error, PermissionDenied)
+
+
+# -- what is answered --------------------------------------------------------------------------------------------------
+
+
+async def test_a_forbidden_topic_is_answered_as_a_missing_one(guarded: Node) -> None:
+    """At once: a node waits half a second for news of a topic that somebody may see."""
+    started = asyncio.get_running_loop().time()
+    there = await refused(guarded, "Broker.Produce", broker_pb2.ProduceRequest(topic="orders"), BILLING)
+    missing = await refused(guarded, "Broker.Produce", broker_pb2.ProduceRequest(topic="nothing"), BILLING)
+    assert type(there) is type(missing) is UnknownTopic
+    assert there.message.replace("orders", "nothing") == missing.message
+    assert (there.field, there.metadata) == (missing.field, missing.metadata) == ("topic", {})
+    assert asyncio.get_running_loop().time() - started < 0.5
+
+
+async def test_who_may_see_a_topic_is_told_what_is_missing(guarded: Node) -> None:
+    allow(guarded, Rule("billing", TOPIC, "ord*", READ))
+    error = await refused(guarded, "Broker.Produce", broker_pb2.ProduceRequest(topic="orders"), BILLING)
+    assert isinstance(error, PermissionDenied)
+    assert error.message == "billing may not write topic 'orders'"
+    assert error.metadata == {"operation": "write", "resource": "topic", "name": "orders"}
+    error = await refused(guarded, "Admin.CreateTopic", admin_pb2.CreateTopicRequest(name="x"), BILLING)
+    assert error.message == "billing may not create topic 'x'"
+    error = await refused(guarded, "Admin.ListQuotas", admin_pb2.ListQuotasRequest(), BILLING)
+    assert error.message == "billing may not describe the cluster"
+
+
+async def test_each_of_several_topics_takes_the_rights_for_what_it_comes_with(guarded: Node) -> None:
+    guarded.cluster.image = guarded.cluster.image.replay(ClusterVersionRaised(AMQP))
+    create, alter = int(Operation.CREATE), int(Operation.ALTER)
+    allow(guarded, Rule("billing", TOPIC, "b*", create), Rule("billing", TOPIC, "bq*", READ))
+    allow(guarded, Rule("billing", GROUP, "work", alter))
+    letters = {"name": "work", "settings": {"dead_letter_topic": "by"}}
+    wanted: list[tuple[dict[str, Any], str]] = [
+        ({"name": "b1"}, ""),
+        ({"name": "bq1", "queue_groups": [{"name": "work"}]}, ""),
+        ({"name": "other"}, "create topic 'other'"),
+        ({"name": "b2", "unused": {"seconds": 1}}, "delete topic 'b2': it would be deleted when unused"),
+        ({"name": "b3", "queue_groups": [{"name": "work"}]}, "read topic 'b3'"),
+        ({"name": "bq2", "queue_groups": [{"name": "theirs"}]}, "alter group 'theirs'"),
+        ({"name": "bq3", "queue_groups": [letters]}, "write topic 'by'"),
+    ]
+    request = admin_pb2.CreateTopicsRequest(topics=[admin_pb2.CreateTopicRequest(**topic) for topic, _ in wanted])
+    answer = admin_pb2.CreateTopicsResponse.FromString(await called(guarded, "Admin.CreateTopics", request, BILLING))
+    told = [result.error.message.removeprefix("billing may not ") for result in answer.results]
+    assert told == [refusal for _, refusal in wanted]
+    assert [spec.name for spec, *_ in guarded.cluster.created] == ["b1", "bq1"]
+
+
+async def test_nobody_has_to_sign_in_first(guarded: Node) -> None:
+    allow(guarded, Rule("*", TOPIC, "*", ALL_OPERATIONS))
+    for method in ("Broker.GetServerInfo", "Broker.GetMetadata", "Broker.Produce"):
+        assert isinstance(await refused(guarded, method, broker_pb2.GetMetadataRequest(), ANONYMOUS), Unauthenticated)
+
+
+async def test_this_cluster_itself_and_administrators_need_no_rule(guarded: Node) -> None:
+    for caller in (NODE, ADMIN):
+        answer = await called(guarded, "Admin.ListTopics", admin_pb2.ListTopicsRequest(), caller)
+        assert [topic.name for topic in admin_pb2.ListTopicsResponse.FromString(answer).topics] == ["orders", "single"]
+
+
+async def test_a_copied_session_changes_no_password(guarded: Node) -> None:
+    """Clients that are told so sign in anew, which takes the old password, and repeat the call."""
+    guarded.cluster.image = guarded.cluster.image.replay(UserSet("billing", 1, ()))
+    change = access_pb2.SetUserRequest(name="billing", replace=True)
+    for one in make_verifiers("another password"):
+        change.verifiers.add(
+            mechanism=one.mechanism, salt=one.salt, iterations=one.iterations,
+            stored_key=one.stored_key, server_key=one.server_key,
+        )  # fmt: skip
+    copied = Caller.user("billing", time.time() - 1)
+    assert type(await refused(guarded, "Access.SetUser", change, copied)) is Unauthenticated
+    assert type(await refused(guarded, "Access.SetUser", change, Caller.user("other"))) is PermissionDenied
+    await called(guarded, "Access.SetUser", change, Caller.user("billing", time.time() + 60))
+    assert guarded.cluster.image.users.version("billing") == 2
+    await called(guarded, "Access.SetUser", change, Caller.user("admin", 0))
+
+
+async def test_lists_leave_out_what_may_not_be_described(guarded: Node) -> None:
+    allow(guarded, Rule("billing", TOPIC, "single", READ))
+    answer = await called(guarded, "Admin.ListTopics", admin_pb2.ListTopicsRequest(), BILLING)
+    assert [topic.name for topic in admin_pb2.ListTopicsResponse.FromString(answer).topics] == ["single"]
+    for names in ([], ["orders", "single", "nothing"]):
+        answer = await called(guarded, "Broker.GetMetadata", broker_pb2.GetMetadataRequest(topics=names), BILLING)
+        assert [topic.name for topic in broker_pb2.GetMetadataResponse.FromString(answer).topics] == ["single"]
+
+
+async def test_each_name_in_a_request_counts(guarded: Node) -> None:
+    allow(guarded, Rule("billing", TOPIC, "single", READ), Rule("billing", GROUP, "g", READ))
+    commit = groups_pb2.CommitOffsetsRequest(group="g")
+    commit.offsets.add(topic="single")
+    commit.offsets.add(topic="orders")
+    error = await refused(guarded, "Groups.CommitOffsets", commit, BILLING)
+    assert (error.reason, error.field) == ("UNKNOWN_TOPIC", "offsets[1].topic")
+    beat = groups_pb2.HeartbeatRequest(group="g", member_id="m", topics=["single", "orders"])
+    error = await refused(guarded, "Groups.Heartbeat", beat, BILLING)
+    assert (error.reason, error.field) == ("UNKNOWN_TOPIC", "topics[1]")
+
+
+async def test_nobody_has_a_hundred_thousand_names_looked_at(guarded: Node) -> None:
+    allow(guarded, Rule("billing", TOPIC, "*", READ), Rule("billing", GROUP, "g", READ))
+    beat = groups_pb2.HeartbeatRequest(group="g", member_id="m", topics=map(str, range(99_000)))
+    error = await refused(guarded, "Groups.Heartbeat", beat, BILLING)
+    assert (error.reason, error.field) == ("INVALID_ARGUMENT", "topics")
+
+
+async def test_an_operator_looks_after_queues_without_reading_them(guarded: Node) -> None:
+    allow(guarded, *rules_of(Role.OPERATOR, "billing"))
+    redrive = queue_pb2.RedriveRequest(topic="single", group="g")
+    assert (await refused(guarded, "Queue.Redrive", redrive, BILLING)).message == "topic single has no queue group 'g'"
+    peek = queue_pb2.PeekRequest(topic="single", group="g")
+    assert (await refused(guarded, "Queue.Peek", peek, BILLING)).reason == "PERMISSION_DENIED"
+
+
+async def test_whoever_bound_a_topic_was_allowed_to(guarded: Node) -> None:
+    """So a publisher needs the exchange alone."""
+    declare = exchanges_pb2.DeclareExchangeRequest(name="events", kind=exchanges_pb2.EXCHANGE_KIND_FANOUT)
+    await called(guarded, "Exchanges.DeclareExchange", declare, ADMIN)
+    bind = exchanges_pb2.BindRequest(exchange="events", binding=exchanges_pb2.Binding(topic="single"))
+    allow(guarded, Rule("billing", EXCHANGE, "events", ALL_OPERATIONS))
+    assert (await refused(guarded, "Exchanges.Bind", bind, BILLING)).field == "binding.topic"
+    await called(guarded, "Exchanges.Bind", bind, ADMIN)
+    publish = exchanges_pb2.PublishRequest(exchange="events", records=[{"value": b"x"}])  # type: ignore[list-item]
+    answer = exchanges_pb2.PublishResponse.FromString(await called(guarded, "Exchanges.Publish", publish, BILLING))
+    assert [(result.topic, result.HasField("error")) for result in answer.results] == [("single", False)]
+
+
+async def test_an_exchange_is_deleted_by_force_by_who_may_alter_all_others(guarded: Node) -> None:
+    allow(guarded, Rule("billing", EXCHANGE, "events", ALL_OPERATIONS))
+    for force, reason in ((False, "UNKNOWN_EXCHANGE"), (True, "PERMISSION_DENIED")):
+        request = exchanges_pb2.DeleteExchangeRequest(name="events", force=force)
+        assert (await refused(guarded, "Exchanges.DeleteExchange", request, BILLING)).reason == reason
+    allow(guarded, Rule("billing", EXCHANGE, "*", ALL_OPERATIONS))
+    assert (await refused(guarded, "Exchanges.DeleteExchange", request, BILLING)).reason == "UNKNOWN_EXCHANGE"
+
+
+# -- while a call lasts ------------------------------------------------------------------------------------------------
+
+
+async def test_a_call_that_waits_ends_when_its_right_is_taken_away(guarded: Node) -> None:
+    guarded.host.polls = True
+    allow(guarded, Rule("billing", TOPIC, "*", READ), Rule("other", TOPIC, "*", READ))
+    fetch = broker_pb2.FetchRequest(topic="single", partition=0, offset=0)
+    fetch.max_wait.FromSeconds(30)
+    waiting = asyncio.create_task(refused(guarded, "Broker.Fetch", fetch, BILLING))
+    others = asyncio.create_task(called(guarded, "Broker.Fetch", fetch, Caller.user("other")))
+    while guarded.host.watchers < 2:  # noqa: ASYNC110
+        await asyncio.sleep(0)
+    allow(guarded, Rule("billing", TOPIC, "*"))
+    error = await waiting
+    assert isinstance(error, PermissionDenied)
+    assert "billing has lost the right" in error.message
+    assert not others.done()
+    others.cancel()
+    await asyncio.wait({others})
+    assert guarded.calls.authorizer is not None
+    assert guarded.calls.authorizer._waiting == {}
+
+
+async def test_a_producer_id_is_good_for_its_user_alone(guarded: Node) -> None:
+    assert guarded.calls.authorizer is not None
+    owners = ProducerOwners(lambda: guarded.cluster.image.users.secret, guarded.cluster.ensure_secret)
+    guarded.calls.admit_by(Admission(Authorizer(guarded.calls.authorizer.permissions, owners)))
+    allow(guarded, Rule("*", TOPIC, "single", WRITE))
+    answer = await called(guarded, "Broker.InitProducer", broker_pb2.InitProducerRequest(count=2), BILLING)
+    first = broker_pb2.InitProducerResponse.FromString(answer).producer_id
+    for producer in (first, first + 1):
+        batch = make_batch([types_pb2.Record(value=b"x")], producer_id=producer)
+        request = broker_pb2.ProduceRequest(topic="single", partition=0, batch=batch)
+        await called(guarded, "Broker.Produce", request, BILLING)
+        error = await refused(guarded, "Broker.Produce", request, Caller.user("other"))
+        assert (error.reason, error.field) == ("PERMISSION_DENIED", "batch.header.producer_id")
+    again = broker_pb2.InitProducerRequest(producer_id=first, producer_epoch=0)
+    answer = await called(guarded, "Broker.InitProducer", again, BILLING)
+    assert broker_pb2.InitProducerResponse.FromString(answer).producer_id == first
+
+
+# -- names that a user may not see -------------------------------------------------------------------------------------
+
+
+def fill(request: Any, path: str, name: str) -> None:
+    """Write `name` where a row of the table says that the request has it."""
+    field, _, rest = path.partition(".")
+    if field.endswith("[]"):
+        rows = getattr(request, field.removesuffix("[]"))
+        if rest:
+            fill(rows.add(), rest, name)
+        else:
+            rows.append(name)
+    elif rest:
+        fill(getattr(request, field), rest, name)
+    elif not (field == "exchange" and request.DESCRIPTOR.name == "Binding"):  # a binding leads to one thing
+        setattr(request, field, name)
+
+
+def _requests(method: str) -> Iterator[Message]:
+    """Requests without names, with all names that the table knows, and with each of them alone."""
+    fields = [need.field for need in NEEDS[method] or () if need.field and need.field != EVERY_NAME]
+    for named in ([], fields, *([field] for field in fields)):
+        request = GetMessageClass(METHODS[method].input_type)()
+        for field in named:
+            fill(request, field, "single")
+        for option in request.DESCRIPTOR.fields if named else ():  # partitions and offsets are required there
+            if option.has_presence and option.message_type is None and option.containing_oneof.name[0] == "_":
+                setattr(request, option.name, option.default_value)
+        yield request
+
+
+async def _said(node: Node, clock: LoopClock, method: str, caller: Caller) -> list[Any]:
+    """The answers to those requests that get one."""
+    answers = []
+    for request in _requests(method):
+        with suppress(RaftmqError), clock.hurried():  # some wait for what no fake has
+            answers.append(GetMessageClass(METHODS[method].output_type).FromString(
+                await called(node, method, request, caller)
+            ))  # fmt: skip
+    return answers
+
+
+async def test_no_answer_tells_of_what_is_hidden(guarded: Node, clock: LoopClock) -> None:
+    """All methods that read, by a user who may do everything with one topic, group and exchange: others have the name
+    of the topic 'orders' in theirs."""
+    lead(guarded)
+    allow(guarded, *(Rule("billing", resource, "single", ALL_OPERATIONS) for resource in (TOPIC, GROUP, EXCHANGE)))
+    for number, (group, topic) in enumerate(product(("single", "orders-group"), ("single", "orders")), 1):
+        commit = groups_pb2.CommitOffsetsRequest(group=group)
+        commit.offsets.add(topic=topic, partition=0, offset=1)
+        await called(guarded, "Groups.CommitOffsets", commit, ADMIN)
+        topic_id = guarded.cluster.image.topics[topic].topic_id
+        made = QueueGroupSet(number, topic_id, group, QueueSettings())
+        guarded.cluster.image = guarded.cluster.image.replay(made)
+        guarded.cluster.image = guarded.cluster.image.replay(
+            ExchangeDeclared(f"{group}{number}", ExchangeKind.FANOUT, "")
+        )
+    beat = groups_pb2.HeartbeatRequest(group="single", member_id="m", topics=["single", "orders"])
+    await called(guarded, "Groups.Heartbeat", beat, ADMIN)
+    told = set()
+    known = guarded.calls.methods
+    for name in [name for name, method in METHODS.items() if (row := known.get(full_name(method))) and row.entry.reads]:
+        if any(b"orders" in answer.SerializeToString() for answer in await _said(guarded, clock, name, ADMIN)):
+            told.add(name)
+        for answer in await _said(guarded, clock, name, BILLING):
+            assert b"orders" not in answer.SerializeToString(), f"{name}: {answer}"
+            if name in LISTS and hasattr(answer, "total"):
+                (rows,) = {path for path in LISTS[name] if "[]" not in path}
+                assert answer.total == len(getattr(answer, rows)), f"{name}: {answer}"
+    assert LISTS.keys() - told == {"Monitoring.TraceRecord"}, "it needs a log"
+
+
+async def test_the_slowest_group_is_one_that_may_be_seen(guarded: Node) -> None:
+    lags = [
+        ("hidden", "single", 0, Lag(9, 9, 9_000)),
+        ("seen", "single", 0, Lag(9, 1, 10)),
+        ("seen", "orders", 0, Lag(9, 5, 50)),
+    ]
+    activity = Activity(guarded.host, guarded.cluster, guarded.coordinator, guarded.clock, lags=lambda: lags)
+    assert [row.slowest_group for row in activity.topics(["single"])] == ["hidden"]
+    (row,) = activity.topics(["single"], lambda _, name: name == "seen")
+    assert (row.slowest_group, row.lag, row.lag_time.ToMilliseconds()) == ("seen", 1, 10)

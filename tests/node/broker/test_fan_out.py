@@ -1,0 +1,93 @@
+"""One call to several leaders, and the one door that every request comes through."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import TypeVar
+
+import pytest
+from google.protobuf.message import Message
+
+from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.errors import Outcome, PreconditionFailed, RaftmqError, Unavailable
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.dispatch.fan_out import Answers, complete, fan_out, is_error, partial
+from raftmq.v1 import broker_pb2, types_pb2
+from tests.node.broker.cluster import Node, refusal
+
+Request = TypeVar("Request", bound=Message)
+
+
+async def double(number: int) -> int:
+    if number < 0:
+        raise Unavailable("down", outcome=Outcome.UNKNOWN if number == -1 else Outcome.NOT_APPLIED)
+    if number == 0:
+        await asyncio.get_running_loop().create_future()
+    return 2 * number
+
+
+def answers(given: Answers[int, int]) -> Answers[int, int]:
+    return given
+
+
+async def test_answers_are_merged_in_the_order_of_the_requests() -> None:
+    assert await fan_out([3, 1, 2], double, complete) == [6, 2, 4]
+    assert await fan_out([], double, complete) == []
+    [(request, error), other] = await fan_out([-2, 1], double, partial)
+    assert (request, type(error), other) == (-2, Unavailable, (1, 2))
+
+
+async def test_a_decisive_answer_cancels_the_requests_that_are_under_way() -> None:
+    assert await fan_out([0, 4, 0], double, answers, until=lambda answer: answer == 8) == [(4, 8)]
+    with pytest.raises(Unavailable):
+        await fan_out([0, -1], double, complete, until=is_error)
+    before = asyncio.all_tasks()
+    call = asyncio.create_task(fan_out([0, 0], double, answers))
+    await asyncio.sleep(0)
+    call.cancel()
+    await asyncio.wait({call})
+    assert asyncio.all_tasks() == before
+
+
+@pytest.mark.parametrize(
+    ("requests", "outcome"), [([-2, -3], Outcome.NOT_APPLIED), ([-1, -1], Outcome.UNKNOWN), ([-2, -1], Outcome.UNKNOWN)]
+)
+async def test_where_all_fail_the_outcome_covers_all(requests: list[int], outcome: Outcome) -> None:
+    with pytest.raises(Unavailable) as caught:
+        await fan_out(requests, double, partial)
+    assert caught.value.outcome is outcome
+
+
+async def test_every_request_comes_through_one_door(pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch) -> None:
+    """What refuses a request there refuses it everywhere: as a call, forwarded, in a stream, and of the node itself."""
+    first, second = pair
+    find = CallDispatcher._responders
+
+    def refuse(calls: CallDispatcher, name: str, request: Message) -> object:
+        if getattr(request, "topic", "") == "orders":
+            raise PreconditionFailed("refused at the door")
+        return find(calls, name, request)
+
+    monkeypatch.setattr(CallDispatcher, "_responders", refuse)
+    produce = broker_pb2.ProduceRequest(topic="orders", partition=0, records=[types_pb2.Record(value=b"v")])
+    fetch = broker_pb2.FetchRequest(topic="orders", partition=0, offset=0)
+    subscription = broker_pb2.Subscription(topic="orders", partition=0, offset=0)
+    subscribe = broker_pb2.SubscribeRequest(subscription=subscription, records=1)
+    refused: list[RaftmqError] = [
+        await refusal(first.broker.Produce(produce)),
+        await refusal(second.broker.Fetch(fetch)),
+        await refusal(first.broker.ListOffsets(broker_pb2.ListOffsetsRequest(topic="orders"))),
+        await refusal(anext(aiter(first.broker.Subscribe(stream_of(subscribe))))),
+    ]
+    with pytest.raises(PreconditionFailed) as caught:
+        await first.calls.serve("/raftmq.v1.Broker/Fetch", fetch.SerializeToString(), None, ANONYMOUS, forwarded=True)
+    refused.append(caught.value)
+    assert {error.message for error in refused} == {"refused at the door"}
+    batches = first.broker.ProduceStream(stream_of(broker_pb2.ProduceStreamRequest(correlation_id=1, produce=produce)))
+    assert [result.error.message async for result in batches] == ["refused at the door"]
+    assert (first.host.produced, first.host.asked, second.hops) == ([], [], [])
+
+
+async def stream_of(request: Request) -> AsyncIterator[Request]:
+    yield request

@@ -1,0 +1,239 @@
+"""Consumer groups over gRPC, coordinated by a node whose Raft groups are fakes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftmq.common.auth.callers import ANONYMOUS
+from raftmq.common.ids import GroupId, NodeId
+from raftmq.core.metadata.features import OFFSETS_LEFT
+from raftmq.core.metadata.topics import GROUPS_TOPIC
+from raftmq.core.records.batch import make_batch
+from raftmq.errors import (
+    GroupNotEmpty,
+    InvalidArgument,
+    MessageTooLarge,
+    NotReady,
+    PreconditionFailed,
+    UnknownGroup,
+    UnknownMember,
+    UnknownTopic,
+)
+from raftmq.node.broker import groups
+from raftmq.v1 import broker_pb2, groups_pb2, types_pb2
+from tests.clock import LoopClock
+from tests.node.broker.cluster import LEADER_WAIT_S, ORDERS, SINGLE, Node, refusal
+from tests.node.broker.fakes import image_of
+
+COORDINATORS = (GroupId(101), GroupId(102))
+
+
+def lead(node: Node) -> None:
+    """It coordinates all groups, and leads all partitions."""
+    node.host.leaders |= dict.fromkeys((*COORDINATORS, GroupId(2)), NodeId(node.host.me))
+
+
+async def join(node: Node, member: str = "a", **values: Any) -> groups_pb2.HeartbeatResponse:
+    return await node.groups.Heartbeat(
+        groups_pb2.HeartbeatRequest(group="g", member_id=member, topics=["orders"], **values)
+    )
+
+
+def commit(*offsets: tuple[str, int, int], **values: Any) -> groups_pb2.CommitOffsetsRequest:
+    request = groups_pb2.CommitOffsetsRequest(group="g", **values)
+    for topic, partition, offset in offsets:
+        request.offsets.add(topic=topic, partition=partition, offset=offset)
+    return request
+
+
+async def committed(node: Node) -> dict[tuple[str, int], int]:
+    answer = await node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g"))
+    return {(offset.topic, offset.partition): offset.offset for offset in answer.offsets}
+
+
+async def test_the_first_member_has_the_coordinators_made_and_gets_everything(node: Node) -> None:
+    lead(node)
+    answer = await join(node)
+    assert answer.member_epoch == 1
+    assert [(one.topic, list(one.partitions)) for one in answer.assigned] == [("orders", [0, 1, 2])]
+    listed = await node.groups.ListConsumerGroups(groups_pb2.ListConsumerGroupsRequest())
+    assert [(group.group, group.members, list(group.topics)) for group in listed.groups] == [("g", 1, ["orders"])]
+
+
+async def test_offsets_are_committed_one_by_one_and_read_back(node: Node) -> None:
+    lead(node)
+    await join(node)
+    answer = await node.groups.CommitOffsets(
+        commit(("orders", 0, 5), ("orders", 9, 1), ("nothing", 0, 1), member_id="a", member_epoch=1)
+    )
+    assert [(one.topic, one.partition, one.error.reason) for one in answer.refused] == [
+        ("orders", 9, "UNKNOWN_PARTITION"), ("nothing", 0, "UNKNOWN_TOPIC"),
+    ]  # fmt: skip
+    assert await committed(node) == {("orders", 0): 5}
+    back = await refusal(node.groups.CommitOffsets(commit(("orders", 0, 4), member_id="a", member_epoch=1)))
+    assert isinstance(back, PreconditionFailed)
+    stranger = await refusal(node.groups.CommitOffsets(commit(("orders", 0, 9), member_id="b", member_epoch=1)))
+    assert isinstance(stranger, UnknownMember)
+    outsider = await refusal(node.groups.CommitOffsets(commit(("orders", 0, 9))))
+    assert isinstance(outsider, GroupNotEmpty)
+    assert await committed(node) == {("orders", 0): 5}
+
+
+async def test_a_group_goes_with_its_offsets_but_not_while_it_has_members(node: Node) -> None:
+    lead(node)
+    await join(node)
+    await node.groups.CommitOffsets(commit(("orders", 0, 5), member_id="a", member_epoch=1))
+    delete = groups_pb2.DeleteConsumerGroupRequest(group="g")
+    assert isinstance(await refusal(node.groups.DeleteConsumerGroup(delete)), GroupNotEmpty)
+    await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1, leave=True))
+    described = await node.groups.DescribeConsumerGroup(
+        groups_pb2.DescribeConsumerGroupRequest(group="g", without_lag=True)
+    )
+    assert not described.members
+    assert [(partition.partition, partition.committed_offset) for partition in described.partitions] == [(0, 5)]
+    await node.groups.DeleteConsumerGroup(delete)
+    assert isinstance(await refusal(node.groups.DeleteConsumerGroup(delete)), UnknownGroup)
+    assert isinstance(await refusal(node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g"))), UnknownGroup)
+
+
+async def test_offsets_of_a_topic_that_the_group_has_left_go_while_it_reads_others(node: Node) -> None:
+    lead(node)
+    await join(node)
+    node.cluster.image = replace(node.cluster.image, cluster_version=OFFSETS_LEFT)
+    offsets = ("orders", 0, 5), (SINGLE.name, 0, 7)
+    await node.groups.CommitOffsets(commit(offsets[0], member_id="a", member_epoch=1))
+    left = groups_pb2.DeleteOffsetsRequest(group="g", topic=groups_pb2.TopicPartitions(topic="orders"))
+    assert "members of group g read topic orders" in str(await refusal(node.groups.DeleteOffsets(left)))
+    await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1, leave=True))
+    await node.groups.CommitOffsets(commit(offsets[1]))
+    await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="b", topics=[SINGLE.name]))
+    await node.groups.DeleteOffsets(left)
+    assert await committed(node) == {(SINGLE.name, 0): 7}
+
+
+async def test_a_reset_leaves_its_note_beside_each_offset(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    lead(node)
+    topic = groups_pb2.TopicPartitions(topic="orders", partitions=[0])
+    reset = groups_pb2.ResetOffsetsRequest(group="g", topic=topic, earliest=True, metadata="by ann")
+    await node.groups.CommitOffsets(commit(("orders", 0, 0)))
+    with monkeypatch.context() as patched:
+        patched.setattr(groups, "COMMIT_BYTES_MAX", 5)
+        refused = await refusal(node.groups.ResetOffsets(reset))
+    assert (type(refused), refused.field) == (MessageTooLarge, "metadata")
+    for metadata in ("by ann", ""):
+        reset.metadata = metadata
+        await node.groups.ResetOffsets(reset)
+        [told] = (await node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g"))).offsets
+        assert told.metadata == metadata
+
+
+async def test_a_partition_without_a_leader_hides_the_lag_of_no_other(node: Node, clock: LoopClock) -> None:
+    lead(node)
+    await join(node)
+    batch = make_batch([types_pb2.Record(value=b"v")] * 4)
+    await node.broker.Produce(broker_pb2.ProduceRequest(topic="orders", partition=0, batch=batch))
+    await node.groups.CommitOffsets(commit(("orders", 0, 1), member_id="a", member_epoch=1))
+    del node.host.leaders[GroupId(3)]
+    node.host.on_leader_asked = clock.at_call(9, LEADER_WAIT_S)
+    described = await node.groups.DescribeConsumerGroup(groups_pb2.DescribeConsumerGroupRequest(group="g"))
+    lag = {
+        partition.partition: partition.lag if partition.HasField("lag") else None for partition in described.partitions
+    }
+    assert lag == {0: 3, 1: 0, 2: None}
+
+
+async def test_where_there_are_no_groups_none_is_known_and_none_is_made_by_asking(node: Node) -> None:
+    lead(node)
+    for request in (
+        node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g")),
+        node.groups.DescribeConsumerGroup(groups_pb2.DescribeConsumerGroupRequest(group="g")),
+        node.groups.DeleteConsumerGroup(groups_pb2.DeleteConsumerGroupRequest(group="g")),
+    ):
+        assert isinstance(await refusal(request), UnknownGroup)
+    assert not (await node.groups.ListConsumerGroups(groups_pb2.ListConsumerGroupsRequest())).groups
+    assert node.groups_host.entries == 0
+
+
+async def test_members_know_better_than_a_node_that_has_not_heard_of_any_group_yet(node: Node) -> None:
+    """Being told that there is no such group would end a consumer that has just joined it, through another node."""
+    lead(node)
+    heartbeat = groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1)
+    fetch = groups_pb2.FetchOffsetsRequest(group="g", member_id="a", member_epoch=1)
+    for refused in (await refusal(node.groups.Heartbeat(heartbeat)), await refusal(node.groups.FetchOffsets(fetch))):
+        assert isinstance(refused, UnknownMember), refused
+
+
+async def test_a_coordinator_that_is_behind_does_not_pass_over_what_it_has_not_heard_of(node: Node) -> None:
+    """It may be cut off from the controller's leader alone, and take what it knows for the present."""
+    lead(node)
+    for member in "ab":
+        told = await join(node, member)
+    await node.groups.CommitOffsets(commit(("orders", 0, 5), member_id="a", member_epoch=1))
+    groups = node.cluster.image.topics[GROUPS_TOPIC]
+    node.cluster.image = replace(image_of(groups), next_topic_id=ORDERS.topic_id)
+    later = groups_pb2.OffsetToCommit(topic="orders", topic_id=ORDERS.topic_id, offset=6)
+    for method, asked in (
+        ("FetchOffsets", groups_pb2.FetchOffsetsRequest(group="g")),
+        ("CommitOffsets", commit(member_id="a", member_epoch=1, offsets=[later])),
+    ):
+        with pytest.raises(NotReady):
+            await node.calls.serve(
+                f"/raftmq.v1.Groups/{method}", asked.SerializeToString(), None, ANONYMOUS, forwarded=True
+            )
+    beat = groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=told.member_epoch)
+    beat.owned.add(topic="orders", partitions=[0, 1, 2])
+    await node.groups.Heartbeat(beat)
+    assert not (
+        await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="b", member_epoch=2))
+    ).assigned
+
+
+async def test_what_was_of_a_deleted_topic_is_not_taken_for_the_same_of_another_one(node: Node) -> None:
+    lead(node)
+    await join(node)
+    other = SINGLE.topic_id
+    offset = groups_pb2.OffsetToCommit(topic="orders", topic_id=other, offset=6)
+    topic = groups_pb2.TopicPartitions(topic="orders", topic_id=other)
+    for call, field in (
+        (node.groups.CommitOffsets(commit(member_id="a", member_epoch=1, offsets=[offset])), "offsets[0].topic_id"),
+        (node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g", topics=[topic])), "topics[0].topic_id"),
+        (node.broker.ListOffsets(broker_pb2.ListOffsetsRequest(topic="orders", topic_id=other)), "topic_id"),
+        (
+            node.broker.Fetch(broker_pb2.FetchRequest(topic="orders", partition=0, offset=0, topic_id=other)),
+            "topic_id",
+        ),
+    ):
+        refused = await refusal(call)
+        assert (type(refused), refused.field) == (UnknownTopic, field)
+
+
+async def test_what_is_wrong_is_named(node: Node) -> None:
+    lead(node)
+    await join(node)
+    for request, field in (
+        (node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="a*b", member_id="a")), "group"),
+        (node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g")), "member_id"),
+        (node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="a")), "topics"),
+        (node.groups.CommitOffsets(commit()), "offsets"),
+        (node.groups.CommitOffsets(commit(("orders", 0, 1), member_epoch=1)), "member_epoch"),
+    ):
+        refused = await refusal(request)
+        assert (type(refused), refused.field) == (InvalidArgument, field)
+    unknown = await refusal(node.groups.CommitOffsets(commit(("nothing", 0, 1), member_id="a", member_epoch=1)))
+    assert isinstance(unknown, UnknownTopic)
+
+
+async def test_any_node_hands_a_call_to_the_coordinator(pair: tuple[Node, Node]) -> None:
+    first, second = pair
+    lead(second)
+    for node in pair:
+        node.host.leaders |= dict.fromkeys(COORDINATORS, NodeId(2))
+    await first.cluster.ensure_groups_topic(1_000)
+    second.cluster.image = first.cluster.image
+    answer = await join(first)
+    assert answer.member_epoch == 1
+    assert [(node, method) for node, method, _ in first.hops] == [(2, "/raftmq.v1.Groups/Heartbeat")]
+    assert second.groups_host.entries == 1

@@ -1,0 +1,66 @@
+"""Plans take the rights of what they do, belong to their makers, and are few."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.rules import Operation, Rule
+from raftmq.core.metadata.access import RulesSet
+from raftmq.errors import NotFound, PermissionDenied, UnknownPlan
+from raftmq.node.broker.plans.service import MAKERS, PLANS_MAX
+from raftmq.v1 import plans_pb2
+from tests.node.broker.cluster import Node
+from tests.node.broker.test_authorizer import ADMIN, BILLING, EXCHANGE, allow, called, guarded, refused
+
+__all__ = ["guarded"]
+
+QUEUE = {"topic": "orders", "group": "packing"}
+BINDING = {"exchange": "events", "binding": {"topic": "orders"}}
+CHANGES: dict[str, Any] = {
+    "create_topic": {"name": "new"}, "alter_topic": {"name": "orders", "partitions": 9}, "delete_topic": "orders",
+    "create_queue_group": QUEUE, "alter_queue_group": QUEUE, "delete_queue_group": QUEUE, "close_breaker": QUEUE,
+    "redrive": QUEUE, "drop": QUEUE, "reset_offsets": {"group": "g", "topic": {"topic": "orders"}, "latest": True},
+    "delete_consumer_group": {"group": "g"}, "declare_exchange": {"name": "events"},
+    "delete_exchange": {"name": "events"}, "bind": BINDING, "unbind": BINDING, "drain_node": {"node_id": 1},
+    "add_node": {"node_id": 1}, "move_replica": {"topic": "orders"}, "transfer_leader": {"topic": "orders"},
+    "purge": QUEUE, "balance": {}, "cancel_operation": {"operation_id": 1}, "abort_transaction": {"id": "t"},
+}  # fmt: skip
+
+
+async def made(node: Node, caller: Caller) -> plans_pb2.ApplyPlanRequest:
+    answer = await called(node, "Plans.MakePlan", plans_pb2.MakePlanRequest(unbind=BINDING), caller)
+    return plans_pb2.ApplyPlanRequest(
+        plan_id=plans_pb2.MakePlanResponse.FromString(answer).plan.plan_id, validate_only=True
+    )
+
+
+async def test_nobody_plans_what_is_not_allowed(guarded: Node) -> None:
+    assert CHANGES.keys() == MAKERS.keys() == set(plans_pb2.MakePlanRequest.DESCRIPTOR.fields_by_name)
+    for kind, change in CHANGES.items():
+        error = await refused(guarded, "Plans.MakePlan", plans_pb2.MakePlanRequest(**{kind: change}), BILLING)
+        assert isinstance(error, PermissionDenied | NotFound), kind
+        assert "billing may" in error.message, kind
+
+
+async def test_a_plan_is_its_makers_for_as_long_as_the_rights_are(guarded: Node) -> None:
+    rule = Rule("billing", EXCHANGE, "events", int(Operation.ALTER))
+    allow(guarded, rule)
+    apply = await made(guarded, BILLING)
+    await called(guarded, "Plans.ApplyPlan", apply, BILLING)
+    assert isinstance(await refused(guarded, "Plans.ApplyPlan", apply, ADMIN), UnknownPlan)
+    guarded.cluster.image = guarded.cluster.image.replay(RulesSet((Rule("billing", EXCHANGE, "events", 0),)))
+    apply.validate_only = False
+    assert "billing may" in (await refused(guarded, "Plans.ApplyPlan", apply, BILLING)).message
+
+
+async def test_who_makes_many_plans_loses_the_own_ones(guarded: Node) -> None:
+    allow(guarded, Rule("billing", EXCHANGE, "events", int(Operation.ALTER)))
+    others, first = await made(guarded, ADMIN), await made(guarded, BILLING)
+    for _ in range(PLANS_MAX):
+        await made(guarded, BILLING)
+    await called(guarded, "Plans.ApplyPlan", others, ADMIN)
+    with pytest.raises(UnknownPlan):
+        await called(guarded, "Plans.ApplyPlan", first, BILLING)

@@ -1,0 +1,132 @@
+"""Which message comes next, and which worker gets it. On simulated nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftmq.errors import RaftmqError
+from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.node.replica.queues.lookahead import AHEAD
+from raftmq.node.replica.queues.worker_line import GONE_AFTER_S
+from raftmq.v1 import queue_pb2
+from tests.node.broker.queue_nodes import Queues, running, values
+
+
+@pytest.fixture
+def queues() -> Iterator[Queues]:
+    with running() as cluster:
+        yield cluster
+
+
+def test_a_priority_holds_for_a_record_that_has_just_come(queues: Queues) -> None:
+    queues.declare()
+    queues.send(*range(100, 110))
+    assert values(queues.take(1)) == [100]
+    for priority in (3, 9, 5):
+        queues.send(priority, priority=priority)
+        assert values(queues.take(1)) == [priority]
+
+
+def test_a_priority_holds_behind_a_backlog(queues: Queues) -> None:
+    queues.declare()
+    for _ in range(4):
+        queues.send(*[0] * AHEAD)
+    queues.send(1, priority=1)
+    answer = queues.ask("Receive", max_messages=2)
+    assert (values(answer.messages), answer.ready) == ([1, 0], 4 * AHEAD - 1)
+
+
+def test_a_call_that_acknowledges_and_takes_from_a_backlog_is_one_entry(queues: Queues) -> None:
+    """Each was followed by another, which told the group of as many further records."""
+    queues.declare()
+    for _ in range(100):
+        queues.send(*[0] * 100)
+    messages, index = queues.take(), queues.machine.applied_index
+    for _ in range(10):
+        messages = queues.take(acks=[message.token for message in messages])
+    assert queues.machine.applied_index == index + 10
+
+
+def test_low_priorities_get_their_turns(queues: Queues) -> None:
+    queues.declare(priority_turns=3)
+    queues.send(0, 1)
+    queues.send(*range(10, 16), priority=9)
+    assert values([*queues.take(1), *queues.take(3), *queues.take()]) == [10, 11, 0, 12, 13, 1, 14, 15]
+
+
+def test_a_call_that_does_not_wait_finds_a_message_behind_many_that_are_not_due(queues: Queues) -> None:
+    queues.declare()
+    for _ in range(3):
+        queues.send(*[0] * AHEAD, deliver_at_ms=queues.wall_ms + 60_000)
+    queues.send(1)
+    assert values(queues.take()) == [1]
+
+
+@pytest.mark.parametrize("method", ["Receive", "DescribeGroup"])
+def test_a_leader_that_is_cut_off_does_not_say_that_there_is_nothing(queues: Queues, method: str) -> None:
+    queues.declare()
+    assert queues.take() == []
+    lead = queues.lead
+    queues.cut_off(lead)
+    request = getattr(queue_pb2, f"{method}Request")(topic="orders", group="workers")
+    with pytest.raises(RaftmqError):
+        queues.do(lead, queues.calling(f"Queue/{method}", request, lead), seconds=100)
+
+
+# -- one active worker -------------------------------------------------------------------------------------------------
+
+
+def test_the_first_worker_gets_all_and_the_others_follow_in_order(queues: Queues) -> None:
+    queues.declare(single_active_worker=True)
+    first, second, third = (queues.wait(1, worker=name) for name in "abc")
+    queues.send(0, 1, 2)
+    queues.pass_time(0.1)
+    assert (values(first.result().messages), second.done(), third.done()) == ([0], False, False)
+    assert (queues.take(worker="d"), values(queues.take(1, worker="a"))) == ([], [1])
+    assert queues.take(worker="a", leave=True) == []
+    queues.pass_time(0.1)
+    assert (values(second.result().messages), third.done()) == ([2], False)
+    queues.take(worker="c", leave=True)
+    queues.take(worker="b", leave=True)
+    queues.send(3)
+    assert (list(third.result().messages), queues.take(worker="a"), values(queues.take(worker="d"))) == ([], [], [3])
+
+
+def test_a_worker_stays_active_while_it_has_a_lease_and_a_while_longer(queues: Queues) -> None:
+    queues.declare(single_active_worker=True)
+    queues.send(0, 1)
+    queues.take(1, worker="a", lease=milliseconds(20_000))
+    other = queues.wait(worker="b")
+    index = queues.machine.applied_index
+    queues.pass_time(20 + GONE_AFTER_S - 0.2)
+    assert not other.done()
+    assert queues.machine.applied_index <= index + 1, "who waits for its turn costs nothing"
+    queues.pass_time(0.4)
+    assert values(other.result().messages) == [0, 1]
+
+
+def test_the_worker_with_the_leases_is_active_under_the_next_leader(queues: Queues) -> None:
+    queues.declare(single_active_worker=True)
+    queues.send(0, 1)
+    queues.take(1, worker="a")
+    queues.stop(queues.lead)
+    assert (queues.take(worker="b"), values(queues.take(worker="a"))) == ([], [1])
+
+
+def test_a_worker_that_leaves_takes_nothing_along(queues: Queues) -> None:
+    """Not what was about to be granted to it; and it makes no group."""
+    assert queues.take(worker="a", leave=True) == []
+    assert not queues.image(queues.leader()).queue_groups
+    queues.declare()
+    queues.send(0)
+    assert queues.counts().ready == 1
+    lead = queues.lead
+    queues.cut_off(lead)
+    waiting = queues.wait(worker="a")
+    queues.take(worker="a", leave=True)
+    queues.network.heal_all()
+    queues.pass_time(2)
+    assert list(waiting.result().messages) == []
+    assert [message.attempt for message in queues.take(worker="b")] == [1]

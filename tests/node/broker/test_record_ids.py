@@ -1,0 +1,82 @@
+"""An id for each record of a call, by which the first one wins. On simulated nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.errors import ClusterTooOld, InvalidArgument
+from raftmq.node.broker import produce
+from raftmq.node.broker.dispatch.fields import milliseconds
+from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
+from tests.node.broker.queue_nodes import Queues, running, values
+
+
+@pytest.fixture
+def queues() -> Iterator[Queues]:
+    with running() as cluster:
+        cluster.declare()
+        yield cluster
+
+
+def named(ids: str, first: int = 0) -> broker_pb2.ProduceRequest:
+    """A record for each letter, with values from `first` on."""
+    records = [types_pb2.Record(value=b"%d" % value) for value in range(first, first + len(ids))]
+    return broker_pb2.ProduceRequest(topic="orders", partition=0, records=records, record_ids=list(ids))
+
+
+def places(response: broker_pb2.ProduceResponse) -> list[tuple[int, bool]]:
+    return [(place.offset, place.duplicate) for place in response.receipt.places]
+
+
+def test_the_first_record_under_an_id_wins_whatever_later_ones_hold(queues: Queues) -> None:
+    first = queues.call("Broker/Produce", named("aba"))
+    assert places(first) == [(0, False), (1, False), (0, True)]
+    queues.stop(queues.lead)
+    second = queues.call("Broker/Produce", named("cbd", 10))
+    assert places(second) == [(2, False), (1, True), (3, False)]
+    assert (second.receipt.base_offset, second.receipt.count, second.receipt.duplicate) == (2, 2, False)
+    assert second.receipt.places[1].append_time_ms == first.receipt.append_time_ms < second.receipt.append_time_ms
+    again = queues.call("Broker/Produce", named("da", 20))
+    assert (places(again), again.receipt.count, again.receipt.duplicate) == ([(3, True), (0, True)], 0, True)
+    assert values(queues.take()) == [0, 1, 10, 12]
+
+
+def test_calls_that_are_under_way_together_know_of_each_other(queues: Queues) -> None:
+    async def both() -> Any:
+        return await asyncio.gather(*(queues.calling("Broker/Produce", named(ids)) for ids in ("ab", "bc", "ca")))
+
+    answers = queues.do(queues.lead, both())
+    assert list(map(places, answers)) == [[(0, False), (1, False)], [(1, True), (2, False)], [(2, True), (0, True)]]
+
+
+def test_ids_are_forgotten_by_number_and_by_age(queues: Queues) -> None:
+    window = admin_pb2.AlterTopicRequest(
+        name="orders", message_id_window=milliseconds(5_000), message_id_window_count=2
+    )
+    queues.call("Admin/AlterTopic", window)
+    queues.pass_time(3)
+    queues.call("Broker/Produce", named("abc"))
+    assert places(queues.call("Broker/Produce", named("ab"))) == [(3, False), (1, True)]
+    queues.pass_time(5)
+    assert places(queues.call("Broker/Produce", named("ca"))) == [(4, False), (5, False)]
+
+
+def test_readers_get_no_ids_and_a_message_id_is_one_of_them(queues: Queues) -> None:
+    queues.call("Broker/Produce", named("a"))
+    (batch,) = queues.call("Broker/Fetch", broker_pb2.FetchRequest(topic="orders", partition=0, offset=0)).batches
+    size = batch.header.ByteSize()
+    batch.header.DiscardUnknownFields()
+    assert batch.header.ByteSize() == size
+    with pytest.raises(InvalidArgument, match="another batch before"):
+        queues.call("Broker/Produce", broker_pb2.ProduceRequest(topic="orders", records=[{}], message_id="a"))
+
+
+def test_older_nodes_are_not_sent_such_batches(queues: Queues, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(produce, "RECORD_IDS", CLUSTER_VERSION + 1)
+    with pytest.raises(ClusterTooOld):
+        queues.call("Broker/Produce", named("a"))

@@ -1,0 +1,97 @@
+"""Ack in a transaction, over gRPC: nodes whose partitions are fakes."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+
+import pytest
+
+from raftmq.common.ids import GroupId
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.core.metadata.queue_groups import QueueGroupSet
+from raftmq.core.partition.queues.commands import Status
+from raftmq.errors import FencedProducer
+from raftmq.node.broker.queues.receive import pack_token
+from raftmq.node.replica.queues.requests import ReserveRequest
+from raftmq.settings import QueueSettings
+from raftmq.v1 import queue_pb2, types_pb2
+from tests.node.broker.cluster import Node, refusal, running
+from tests.node.broker.fakes import FakeQueues, FakeTransactions
+from tests.node.broker.test_work import Request, opened, result
+
+PRODUCER = 1001
+TRANSACTION = types_pb2.Transaction(id="till", producer_id=PRODUCER, producer_epoch=3)
+
+
+class Queues:
+    """What the partitions answer: the lease of offset 9 is over."""
+
+    def __init__(self) -> None:
+        self.reserved: list[ReserveRequest] = []
+
+    async def reserve(self, request: ReserveRequest) -> list[Status]:
+        self.reserved.append(request)
+        return [Status.LEASE_EXPIRED if token.offset == 9 else Status.OK for token in request.tokens]
+
+
+@pytest.fixture
+def queues(monkeypatch: pytest.MonkeyPatch) -> Queues:
+    queues = Queues()
+    monkeypatch.setattr(FakeQueues, "leaders", lambda *_: queues)
+    return queues
+
+
+@pytest.fixture
+async def nodes(queues: Queues) -> AsyncIterator[list[Node]]:
+    async with running(1, 2) as nodes:
+        for node in nodes:
+            node.cluster.image = node.cluster.image.replay(QueueGroupSet(1, 1, "billing", QueueSettings()))
+            node.view.transactions = FakeTransactions()
+        yield nodes
+
+
+def ack(*messages: tuple[int, int]) -> queue_pb2.AckRequest:
+    """(partition, offset) each."""
+    tokens = [pack_token(partition, 1, offset, bytes(16)) for partition, offset in messages]
+    return queue_pb2.AckRequest(topic="orders", group="billing", tokens=tokens, transaction=TRANSACTION)
+
+
+def enlisted(node: Node) -> list[list[TopicPartition]]:
+    assert isinstance(node.view.transactions, FakeTransactions)
+    return [partitions for _, partitions, _ in node.view.transactions.enlisted]
+
+
+async def test_each_partition_is_enlisted_by_its_leader_before_it_takes_anything(
+    nodes: list[Node], queues: Queues
+) -> None:
+    answer = await nodes[0].queue.Ack(ack((0, 7), (1, 8), (2, 9), (0, 10)))
+    assert [(failure.position, failure.error.reason) for failure in answer.failures] == [(2, "LEASE_EXPIRED")]
+    assert [enlisted(node) for node in nodes] == [
+        [[TopicPartition(1, 0)], [TopicPartition(1, 2)]],
+        [[TopicPartition(1, 1)]],
+    ]
+    assert sorted([token.offset for token in request.tokens] for request in queues.reserved) == [[7, 10], [8], [9]]
+    assert all(request.enlistment is not None and request.producer_id == PRODUCER for request in queues.reserved)
+
+
+async def test_where_the_transaction_is_open_its_coordinator_knows(nodes: list[Node], queues: Queues) -> None:
+    nodes[0].host.open.add((GroupId(1), PRODUCER, 3))
+    assert not (await nodes[0].queue.Ack(ack((0, 7)))).failures
+    assert enlisted(nodes[0]) == []
+    assert [request.enlistment for request in queues.reserved] == [None]
+
+
+async def test_nothing_is_reserved_in_a_transaction_that_is_over(nodes: list[Node], queues: Queues) -> None:
+    assert isinstance(nodes[0].view.transactions, FakeTransactions)
+    nodes[0].view.transactions.errors = [FencedProducer("it is over")]
+    assert isinstance(await refusal(nodes[0].queue.Ack(ack((0, 7)))), FencedProducer)
+    assert not queues.reserved
+
+
+@pytest.mark.usefixtures("queues")
+async def test_work_streams_carry_them(nodes: list[Node]) -> None:
+    call = await opened(nodes[0])
+    await call.write(Request(correlation_id=5, ack=ack((0, 7), (0, 9))))
+    told = await result(call)
+    assert (told.correlation_id, [failure.position for failure in told.failures]) == (5, [1])
+    await call.done_writing()

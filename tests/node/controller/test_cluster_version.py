@@ -1,0 +1,166 @@
+"""A cluster whose nodes do not all run the same version."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftmq.common.ids import NodeId
+from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind, declare_exchange
+from raftmq.core.metadata.features import CLUSTER_VERSION, Hold, VersionStatus
+from raftmq.core.metadata.queue_groups import SetQueueGroup
+from raftmq.errors import ClusterTooOld
+from raftmq.node import assembly
+from raftmq.node.controller import control_loop
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.server.observe.observed import NodeParts
+from raftmq.v1 import admin_pb2, exchanges_pb2
+from tests.node.controller.nodes import Nodes, running
+
+OLD = 3
+"""The node that runs an older version."""
+
+
+@pytest.fixture
+def old(monkeypatch: pytest.MonkeyPatch) -> set[int]:
+    """Nodes that claim to understand version 1 only, when they start."""
+    numbers = {OLD}
+    registration = control_loop.registration
+
+    def claimed(config: Any, me: Any, boot: Any) -> Any:
+        honest = registration(config, me, boot)
+        return replace(honest, max_cluster_version=1) if me.node in numbers else honest
+
+    monkeypatch.setattr(assembly, "registration", claimed)
+    return numbers
+
+
+def declare(cluster: Nodes) -> None:
+    leader = cluster.leader()
+    wish = ExchangeDeclared("events", ExchangeKind.FANOUT)
+    cluster.do(leader, cluster.at(leader).decide(lambda image: declare_exchange(image, wish), 10_000))
+
+
+def test_an_older_leader_is_not_sent_what_it_would_pass_over(old: set[int]) -> None:
+    old.update((1, 2))
+    with running() as cluster:
+        asked = cluster.assembly(cluster.others(cluster.leader())[0]).calls
+        for method, request in (
+            ("Admin/CreateTopic", admin_pb2.CreateTopicRequest(name="t", queue_groups=[{"name": "g"}])),
+            ("Admin/AlterTopic", admin_pb2.AlterTopicRequest(name="t", unused={"seconds": 1})),
+            ("Exchanges/DeclareExchange", exchanges_pb2.DeclareExchangeRequest(name="x", label="text")),
+            ("Exchanges/Bind", exchanges_pb2.BindRequest(exchange="x", binding={"label": "text"})),
+        ):
+            with pytest.raises(ClusterTooOld):
+                asked._responders(f"/raftmq.v1.{method}", request)
+        assert asked._responders("/raftmq.v1.Admin/CreateTopic", admin_pb2.CreateTopicRequest(name="t")) is not None
+
+
+def test_what_one_node_does_not_understand_is_refused_until_it_is_upgraded(old: set[int]) -> None:
+    with running() as cluster:
+        cluster.create_topic("orders")
+        cluster.pass_time(5)
+        assert cluster.image(1).cluster_version == 1
+        standing = VersionStatus(1, CLUSTER_VERSION, (NodeId(OLD),), ())
+        assert [cluster.at(number).version_standing() for number in (1, 2, OLD)] == [standing] * 3
+        cluster.stop(OLD)
+        cluster.until(lambda: cluster.image(1).nodes[NodeId(OLD)].fenced)
+        cluster.pass_time(2)
+        assert cluster.image(1).cluster_version == 1, "a node that is away holds it back"
+        cluster.nodes[OLD].boot()
+        cluster.until(lambda: not cluster.image(1).nodes[NodeId(OLD)].fenced)
+        for wanted in (declare, _queue_group, _validated, _consumer_groups):
+            with pytest.raises(ClusterTooOld) as refused:
+                wanted(cluster)
+            assert refused.value.metadata["nodes"] == str(OLD)
+        old.clear()
+        cluster.restart(OLD)
+        cluster.until(lambda: all(cluster.image(node).cluster_version == CLUSTER_VERSION for node in (1, 2, OLD)))
+        for wanted in (declare, _queue_group, _validated, _consumer_groups):
+            wanted(cluster)
+        # There is no way back.
+        old.add(OLD)
+        cluster.restart(OLD)
+        cluster.pass_time(5)
+        assert cluster.image(1).nodes[NodeId(OLD)].max_cluster_version == CLUSTER_VERSION
+        assert cluster.image(1).nodes[NodeId(OLD)].boot_count < cluster.process(OLD).info.boot
+        old_node = NodeParts(cluster.nodes[OLD].config, CallCounts(), assembly=cluster.assembly(OLD))
+        assert old_node.state().trouble.endswith("this node understands 1: upgrade it")
+        # And what it meets there that it cannot read halts its replicas.
+        cluster.group(OLD).halted = "an event without content"
+        assert old_node.state().halted == (("the cluster's metadata", "an event without content"),)
+        told = [line for line in old_node.unready() if line.startswith(("cluster", "replicas: halted"))]
+        assert "upgrade it" in told[0]
+        assert "the cluster's metadata" in told[1]
+        old.clear()
+        cluster.restart(OLD)
+        cluster.until(lambda: cluster.image(1).nodes[NodeId(OLD)].boot_count == cluster.process(OLD).info.boot)
+        cluster.pass_time(1)
+        again = NodeParts(cluster.nodes[OLD].config, CallCounts(), assembly=cluster.assembly(OLD)).state()
+        assert (again.trouble, again.halted) == ("", ())
+
+
+def test_after_an_upgrade_nodes_are_put_back_until_the_version_rises(monkeypatch: pytest.MonkeyPatch) -> None:
+    versions = dict.fromkeys((1, 2, 3), CLUSTER_VERSION - 1)
+    registration = control_loop.registration
+    monkeypatch.setattr(
+        assembly,
+        "registration",
+        lambda config, me, boot: replace(registration(config, me, boot), max_cluster_version=versions[me.node]),
+    )
+
+    def restarted(cluster: Nodes, number: int, version: int) -> None:
+        versions[number] = version
+        cluster.restart(number)
+        cluster.until(lambda: number in cluster.up())
+        cluster.assembly(number).replicas.heartbeats.downgrade_window_ms = 20_000
+        cluster.settle()
+        cluster.until(lambda: cluster.image(number).nodes[NodeId(number)].max_cluster_version == version)
+
+    def holds(cluster: Nodes) -> list[Hold | None]:
+        return [cluster.at(number).upgrade.hold() for number in (1, 2, 3)]
+
+    with running() as cluster:
+        cluster.until(lambda: cluster.image(1).cluster_version == CLUSTER_VERSION - 1)
+        for number in (1, 2, 3):
+            restarted(cluster, number, CLUSTER_VERSION)
+        cluster.until(lambda: all(hold is not None and hold.rises_in_ms for hold in holds(cluster)))
+        restarted(cluster, 3, CLUSTER_VERSION - 1)
+        cluster.pass_time(25)
+        assert holds(cluster) == [None] * 3
+        assert cluster.assembly(3).trouble == ""
+        assert cluster.image(1).cluster_version == CLUSTER_VERSION - 1
+        restarted(cluster, 3, CLUSTER_VERSION)
+        cluster.pass_time(10)
+        assert cluster.image(1).cluster_version == CLUSTER_VERSION - 1, "the time begins anew"
+        cluster.until(lambda: cluster.image(1).cluster_version == CLUSTER_VERSION)
+
+
+def _queue_group(cluster: Nodes) -> None:
+    leader = cluster.leader()
+    cluster.do(leader, cluster.at(leader).queue_groups.ensure("orders", "workers", 10_000))
+
+
+def _validated(cluster: Nodes) -> None:
+    leader = cluster.leader()
+    wish = SetQueueGroup("orders", "others")
+    cluster.do(leader, cluster.at(leader).queue_groups.set(wish, 10_000, validate_only=True))
+
+
+def _consumer_groups(cluster: Nodes) -> None:
+    leader = cluster.leader()
+    cluster.do(leader, cluster.at(leader).ensure_groups_topic(10_000))
+
+
+def test_a_node_whose_upkeep_fails_each_time_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    with running(1) as cluster:
+        cluster.pass_time(1)
+        assert cluster.assembly(1).trouble == ""
+        with monkeypatch.context() as broken:
+            broken.setattr(cluster.at(1).upgrade, "follow", None)
+            cluster.pass_time(1)
+            assert "'NoneType' object is not callable" in cluster.assembly(1).trouble
+        cluster.pass_time(1)
+        assert cluster.assembly(1).trouble == ""

@@ -1,0 +1,126 @@
+"""A node whose disk was put back from an older copy has forgotten what it promised, and may not vote on it."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.common.ids import BootCount
+from raftmq.node.controller import disk_epochs
+from raftmq.node.controller.disk_epochs import Epoch, Shown, _knows
+from raftmq.testing.sim.world.network import Cut
+from tests.node.controller.nodes import Nodes, running
+
+BOOT = BootCount(1)
+
+
+def set_back(cluster: Nodes, number: int, copy: object) -> None:
+    node = cluster.nodes[number]
+    node.put_back(copy)  # type: ignore[arg-type]
+    node.boot()
+
+
+def is_well(cluster: Nodes, number: int) -> bool:
+    assembly = cluster.nodes[number].assembly
+    return assembly is not None and not any(g.row.suspect for g in assembly.replicas.groups.values())
+
+
+def test_a_machine_set_back_to_a_snapshot_does_not_outvote_what_it_forgot() -> None:
+    with running() as cluster:
+        cluster.create_topic("before")
+        copy = cluster.nodes[3].store.disk.copy()
+        cluster.restart(3)
+        cluster.settle()
+        cluster.pass_time(1)
+        cluster.stop(2)
+        cluster.create_topic("forgotten")
+        cluster.stop(1)
+
+        set_back(cluster, 3, copy)
+        cluster.nodes[2].boot()
+        cluster.pass_time(20)
+        assert cluster.at(2).controller() is None, "no majority knows all that was committed"
+
+        cluster.nodes[1].boot()
+        cluster.settle()
+        cluster.until(lambda: is_well(cluster, 3))
+        assert {"before", "forgotten"} <= cluster.image(3).topics.keys()
+
+
+def test_a_snapshot_of_a_node_that_never_restarted_is_too_old_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_epochs, "RENEW_S", 5.0)
+    with running() as cluster:
+        copy = cluster.nodes[3].store.disk.copy()
+        cluster.pass_time(11)
+        set_back(cluster, 3, copy)
+        cluster.until(lambda: not cluster.nodes[3].is_put_back)
+        cluster.settle()
+        cluster.until(lambda: is_well(cluster, 3))
+
+
+def test_two_disks_that_were_put_back_wait_until_somebody_says_how_to_go_on() -> None:
+    with running() as cluster:
+        copies = {number: cluster.nodes[number].store.disk.copy() for number in (2, 3)}
+        for number in copies:
+            cluster.restart(number)
+            cluster.settle()
+        cluster.pass_time(1)
+        cluster.create_topic("forgotten")
+        for number, copy in copies.items():
+            set_back(cluster, number, copy)
+        cluster.pass_time(10)
+        assert cluster.at(1).controller() is None, "two of three have forgotten something"
+
+        made, _ = cluster.do(1, cluster.assembly(1).recovery.plan())
+        cluster.do(1, cluster.assembly(1).recovery.carry_out(made.id))
+        assert cluster.leader() == 1
+        assert "forgotten" in cluster.image(1).topics
+
+
+def test_two_that_wait_for_each_other_are_given_up_by_whoever_goes_on() -> None:
+    with running() as cluster:
+        copies = {number: cluster.nodes[number].store.disk.copy() for number in (2, 3)}
+        for number in copies:
+            cluster.restart(number)
+            cluster.settle()
+        cluster.pass_time(1)
+        for ends in ((2, 3), (3, 2)):
+            cluster.network.cut(*ends, Cut.REFUSE)
+        for number, copy in copies.items():
+            set_back(cluster, number, copy)
+        cluster.until(lambda: all(cluster.process(number).has_lost_history for number in copies))
+        cluster.network.heal_all()
+        cluster.pass_time(5)
+        assert "waiting for node 3" in cluster.process(2).waiting_for
+
+        made, _ = cluster.do(1, cluster.assembly(1).recovery.plan())
+        assert [disk.node for disk in made.given_up] == [2, 3]
+        cluster.do(1, cluster.assembly(1).recovery.carry_out(made.id))
+        assert cluster.leader() == 1
+        cluster.until(lambda: "repair-node 2" in cluster.process(2).waiting_for)
+
+
+@pytest.mark.parametrize(
+    ("held", "confirmed", "shown", "is_known"),
+    [
+        (2, 2, 3, True),  # as it should be
+        (3, 2, 3, True),  # the answer was lost
+        (1, 2, 3, True),  # the witness is the older copy
+        (4, 2, 3, False),
+        (3, 2, -3, False),  # two copies went on from the same point
+        (1, None, 1, True),
+        (1, None, -1, False),
+    ],
+)
+def test_what_a_witness_holds_tells_an_older_copy(held: int, confirmed: int | None, shown: int, is_known: bool) -> None:
+    def epoch(number: int) -> Epoch:
+        return Epoch(abs(number), number, BOOT)
+
+    assert _knows(epoch(held), None if confirmed is None else epoch(confirmed), epoch(shown)) is is_known
+
+
+def test_an_epoch_that_may_have_been_seen_is_shown_again_before_another_one() -> None:
+    pending = Shown().next(BOOT, lambda count: b"\1" * count)
+    assert pending.next(BootCount(2), lambda count: b"\2" * count) == pending
+    after = Shown(confirmed=pending.pending).next(BootCount(2), lambda count: b"\2" * count)
+    assert after.pending is not None
+    assert (after.pending.number, after.pending.boot_count) == (2, 2)

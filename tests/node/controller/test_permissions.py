@@ -1,0 +1,83 @@
+"""Permissions among nodes: a call that is handed on keeps its caller, and no node goes by rules of yesterday."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from types import SimpleNamespace
+
+import pytest
+
+from raftmq.common.auth.audit import AuditEvent, client_address
+from raftmq.common.auth.callers import ANONYMOUS, NODE, Caller
+from raftmq.common.auth.permissions import Permissions
+from raftmq.common.ids import NodeId
+from raftmq.errors import NotReady, PermissionDenied, Unauthenticated
+from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.v1 import rules_pb2
+from tests.node.controller.nodes import Nodes, formed
+
+ADD_RULES = "/raftmq.v1.Access/AddRules"
+RULE = rules_pb2.AccessRule(
+    user="billing",
+    resource=rules_pb2.RESOURCE_KIND_TOPIC,
+    name="orders",
+    allow=[rules_pb2.ACCESS_OPERATION_READ],
+)
+
+
+class Guarded(Nodes):
+    """Only the controller's leader has permissions: the others pass on whatever they are asked."""
+
+    def add_rule_through_another(self, caller: Caller) -> None:
+        leader = self.leader()
+        assembly = self.assembly(leader)
+        assembly.calls.admit_by(Admission(Authorizer(Permissions(["admin"], assembly._rules))))
+        other = NodeId(leader % 3 + 1)
+        request = rules_pb2.AddRulesRequest(rules=[RULE]).SerializeToString()
+        self.do(other, self.assembly(other).calls.serve(ADD_RULES, request, 5_000, caller))
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Guarded]:
+    with formed(Guarded()) as cluster:
+        yield cluster
+
+
+@pytest.mark.parametrize(
+    ("caller", "refusal"), [(Caller.user("billing"), PermissionDenied), (ANONYMOUS, Unauthenticated)]
+)
+def test_who_may_not_is_refused_by_the_next_node(cluster: Guarded, caller: Caller, refusal: type[Exception]) -> None:
+    with pytest.raises(refusal):
+        cluster.add_rule_through_another(caller)
+
+
+@pytest.mark.parametrize("caller", [Caller.user("admin"), NODE])
+def test_an_administrator_and_the_node_itself_may(cluster: Guarded, caller: Caller) -> None:
+    cluster.add_rule_through_another(caller)
+    assert [*cluster.image(cluster.leader()).rules] == ["billing"]
+
+
+@pytest.mark.parametrize("caller", [Caller.user("admin"), NODE])
+def test_whoever_changes_rules_has_a_line_in_the_log_of_the_node_that_decides(
+    cluster: Guarded, caller: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines: list[tuple[AuditEvent, str]] = []
+    log = SimpleNamespace(changed=lambda event: lines.append((event, client_address.get())))
+    monkeypatch.setattr(Authorizer, "audit", property(lambda _: log, lambda _, value: None), raising=False)
+    cluster.add_rule_through_another(caller)
+    other = cluster.leader() % 3 + 1
+    assert lines == [(AuditEvent(caller, "Access.AddRules", ("cluster",), "OK"), f"node {other}")]
+
+
+def test_a_node_that_has_just_started_cannot_tell(cluster: Guarded) -> None:
+    """Until it knows what was committed before: its log may end before a right was taken away."""
+    cluster.add_rule_through_another(NODE)
+    other = cluster.others(cluster.leader())[0]
+    cluster.restart(other)
+    cluster.until(lambda: cluster.nodes[other].assembly is not None)
+    with pytest.raises(NotReady):
+        cluster.assembly(other)._rules()
+    cluster.settle()
+    cluster.until(lambda: cluster.at(other).was_current())
+    assert [*cluster.assembly(other)._rules()] == ["billing"]

@@ -1,0 +1,223 @@
+"""A majority of the disks is lost for good: whoever is left goes on, once somebody has agreed to the plan."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftmq.common.ids import CONTROLLER_GROUP, NodeId, StoreId
+from raftmq.core.metadata.image import OperationState, is_vacant
+from raftmq.core.raft.forcing import era
+from raftmq.errors import PreconditionFailed
+from raftmq.node.controller.recovery import Plan
+from raftmq.node.storage.memory import MemoryStore
+from raftmq.testing.sim.world.network import Cut
+from tests.node.controller.nodes import Nodes, running
+
+TIMEOUT_MS = 10_000
+
+
+@pytest.fixture
+def cluster() -> Iterator[Nodes]:
+    with running(nodes=3) as nodes:
+        yield nodes
+
+
+def produce(cluster: Nodes, count: int, topic: str = "orders") -> None:
+    process, client = cluster.client()
+
+    async def work() -> None:
+        async with client, client.producer(topic) as producer:
+            for number in range(count):
+                await producer.send(b"%d" % number)
+
+    cluster.finish(process, work())
+
+
+def values(cluster: Nodes, topic: str = "orders") -> list[int]:
+    process, client = cluster.client()
+
+    async def work() -> list[int]:
+        async with client, client.consumer(topic, start="earliest", until="high_watermark") as consumer:
+            return sorted([int(record.value or b"-1") async for record in consumer])
+
+    return cluster.finish(process, work())
+
+
+def plan(cluster: Nodes, number: int) -> Plan:
+    return cluster.do(number, cluster.assembly(number).recovery.plan())[0]
+
+
+def recover(cluster: Nodes, number: int) -> Plan:
+    made = plan(cluster, number)
+    assert made.id
+    cluster.do(number, cluster.assembly(number).recovery.carry_out(made.id))
+    return made
+
+
+def repair(cluster: Nodes, number: int) -> None:
+    leader = cluster.leader()
+    operation = cluster.do(leader, cluster.assembly(leader).operations.repair_node(NodeId(number), TIMEOUT_MS))
+    cluster.until(lambda: cluster.image(leader).operations[operation.id].is_over, 60)
+    assert cluster.image(leader).operations[operation.id].state is OperationState.DONE
+
+
+def test_one_of_three_disks_is_left(cluster: Nodes) -> None:
+    topic = cluster.create_topic("orders", partitions=2)
+    produce(cluster, 30)
+    for lost in (2, 3):
+        cluster.replace_disk(lost, 900 + lost)
+    cluster.pass_time(2)
+    assert plan(cluster, 1).id == plan(cluster, 1).id
+    made = recover(cluster, 1)
+    assert [disk.node for disk in made.given_up] == [2, 3]
+    assert cluster.leader() == 1
+    for partition in topic.partitions:
+        assert cluster.leader(partition.group) == 1
+    assert values(cluster) == list(range(30))
+    assert not plan(cluster, 1).id
+    for lost in (2, 3):
+        repair(cluster, lost)
+    produce(cluster, 10)
+    assert len(values(cluster)) == 40
+    image = cluster.image(1)
+    for partition in image.topics["orders"].partitions:
+        assert not any(map(is_vacant, partition.replicas))
+        assert cluster.assembly(1).host.in_sync(partition.group) == (1, 2, 3)
+    cluster.until(lambda: len(cluster.group(1).node.membership.voters) == 3)
+
+
+def keep_disk(cluster: Nodes, number: int) -> MemoryStore:
+    """Power is cut, and the disk taken out: what was synced is on it."""
+    node = cluster.nodes[number]
+    node.kill()
+    node.store.crash()
+    return node.store
+
+
+def put_disk(cluster: Nodes, number: int, store: MemoryStore) -> None:
+    node = cluster.nodes[number]
+    if node.process is not None:
+        node.kill()
+    node.store = store
+    node.boot()
+
+
+def test_given_up_disks_that_come_back_together_stop_by_themselves(cluster: Nodes) -> None:
+    """They are a majority of the old cluster, and would go on as it."""
+    topic = cluster.create_topic("orders")
+    produce(cluster, 5)
+    disks = {number: keep_disk(cluster, number) for number in (2, 3)}
+    cluster.pass_time(2)
+    recover(cluster, 1)
+    for number, store in disks.items():
+        put_disk(cluster, number, store)
+    cluster.until(lambda: all(cluster.process(number).assembly is not None for number in disks))
+    cluster.until(lambda: all(cluster.assembly(number).trouble for number in disks))
+    cluster.pass_time(10)
+    for group in (CONTROLLER_GROUP, topic.partitions[0].group):
+        assert cluster.leader(group) == 1
+        assert all(cluster.group(number, group).halted for number in disks)
+    assert values(cluster) == list(range(5))
+    for number in disks:
+        cluster.nodes[number].disks += 1  # its processes have names of their own
+        cluster.replace_disk(number, 900 + number)
+        cluster.until(lambda number=number: "was given up" in cluster.process(number).waiting_for)  # type: ignore[misc]
+        repair(cluster, number)
+    assert cluster.assembly(1).host.in_sync(topic.partitions[0].group) == (1, 2, 3)
+
+
+@pytest.fixture
+def five() -> Iterator[Nodes]:
+    with running(nodes=5) as nodes:
+        yield nodes
+
+
+def test_two_of_five_are_left_and_the_more_complete_one_leads(five: Nodes) -> None:
+    topic = five.create_topic("orders", replicas=5)
+    group = topic.partitions[0].group
+    produce(five, 3)
+    five.cut_off(1)
+    five.until(lambda: five.leader(group) != 1 and five.leader() != 1)
+    produce(five, 4)
+    five.until(lambda: five.group(2, group).machine.next_offset == 7)
+    for lost in (3, 4, 5):
+        keep_disk(five, lost)
+    five.restart(2)  # or it might lead for another moment, and bring node 1 up to date
+    five.network.heal_all()
+    five.pass_time(3)
+    made = plan(five, 1)
+    assert {lost.group: lost.best.replica.node for lost in made.groups} == {CONTROLLER_GROUP: 2, group: 2}
+    five.do(1, five.assembly(1).recovery.carry_out(made.id))
+    assert (five.leader(), five.leader(group)) == (2, 2)
+    assert values(five) == [0, 0, 1, 1, 2, 2, 3]
+    # The other one has a vote again, as soon as it has all of it.
+    five.until(lambda: {voter.node for voter in five.group(2, group).node.membership.voters} == {1, 2})
+    for lost in (3, 4, 5):
+        five.nodes[lost].store = MemoryStore(node=NodeId(lost), store_id=StoreId(900 + lost))
+        five.nodes[lost].store.kill()
+        five.nodes[lost].boot()
+        five.until(lambda lost=lost: "repair-node" in five.process(lost).waiting_for)  # type: ignore[misc]
+        repair(five, lost)
+    five.until(lambda: len(five.assembly(2).host.in_sync(group)) == 5)
+
+
+def test_a_node_that_others_hear_is_not_given_up(five: Nodes) -> None:
+    """Node 1 is cut off from three others, and node 2 from none."""
+    five.leader()
+    for other in (3, 4, 5):
+        five.network.cut(1, other, Cut.DROP)
+        five.network.cut(other, 1, Cut.DROP)
+    five.pass_time(2)
+    assert not plan(five, 2).id
+    with pytest.raises(PreconditionFailed, match=r"node 3 lives: node 2 hears it"):
+        plan(five, 1)
+
+
+def test_partitions_without_a_majority_are_recovered_though_the_metadata_have_one(five: Nodes) -> None:
+    topics = [five.create_topic(f"topic-{number}") for number in range(4)]
+    lost = {replica.node for replica in topics[0].partitions[0].replicas[:2]}
+    for number in lost:
+        keep_disk(five, number)
+    short = {
+        topic.partitions[0].group
+        for topic in topics
+        if len({replica.node for replica in topic.partitions[0].replicas} & lost) == 2
+    }
+    five.pass_time(3)
+    asked = min(set(five.nodes) - lost)
+    terms = {topic.partitions[0].group: 0 for topic in topics}
+    made = recover(five, asked)
+    assert {group.group for group in made.groups} == short
+    assert {disk.node for disk in made.given_up} == lost
+    for group in terms:
+        leader = five.leader(group)
+        assert (era(five.group(leader, group).node.term) == 1) == (group in short)
+    with pytest.raises(PreconditionFailed, match="not the plan"):
+        five.do(asked, five.assembly(asked).recovery.carry_out(made.id))
+
+
+def test_a_partition_of_which_nothing_is_left_begins_anew(five: Nodes) -> None:
+    topic = five.create_topic("orders")
+    group = topic.partitions[0].group
+    produce(five, 3)
+    lost = [replica.node for replica in topic.partitions[0].replicas]
+    for number in lost:
+        keep_disk(five, number)
+    five.pass_time(3)
+    asked = min(set(five.nodes) - set(lost))
+    five.checker.mute()  # what was committed is gone: that is what it looks for
+    made = recover(five, asked)
+    assert [(group.group, group.begins_anew) for group in made.groups] == [(CONTROLLER_GROUP, False), (group, True)]
+    assert five.leader(group) not in lost
+    assert values(five) == []
+    for number in lost:
+        five.nodes[number].store = MemoryStore(node=NodeId(number), store_id=StoreId(900 + number))
+        five.nodes[number].store.kill()
+        five.nodes[number].boot()
+        five.until(lambda number=number: "repair-node" in five.process(number).waiting_for)  # type: ignore[misc]
+        repair(five, number)
+    five.until(lambda: len(five.assembly(asked).host.in_sync(group)) == 3)
+    produce(five, 2)
+    assert values(five) == [0, 1]

@@ -1,0 +1,98 @@
+"""Which groups have lost their majority, and who goes on with each."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+
+from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
+from raftmq.core.metadata.image import VACANT
+from raftmq.core.raft.types import Membership
+from raftmq.node.controller.recovery import Plan, make_plan
+from raftmq.node.replica.recovery import Held
+
+
+def disk(number: int) -> ReplicaId:
+    return ReplicaId(NodeId(number), StoreId(100 + number))
+
+
+def members(*voters: int, learners: Iterable[int] = (), outgoing: Iterable[int] = ()) -> Membership:
+    return Membership(frozenset(map(disk, voters)), frozenset(map(disk, outgoing)), frozenset(map(disk, learners)))
+
+
+def held(
+    number: int,
+    membership: Membership,
+    log: tuple[int, int] = (1, 10),
+    *,
+    group: int = 1,
+    term: int = 3,
+    leads: bool = False,
+    votes: bool = True,
+    reads: bool = True,
+) -> Held:
+    """`log`: the term and the index of its last entry."""
+    last_term, last = Term(log[0]), LogIndex(log[1])
+    return Held(disk(number), GroupId(group), Term(term), last_term, last, membership, leads, votes, reads)
+
+
+def plan(
+    nodes: Sequence[int], replicas: Iterable[Held], assigned: Mapping[GroupId, Sequence[ReplicaId]] | None = None
+) -> Plan:
+    return make_plan("cluster", [disk(number) for number in nodes], replicas, assigned or {}, {})
+
+
+def test_a_group_with_a_majority_is_left_alone() -> None:
+    group = members(1, 2, 3)
+    made = plan([1, 2], [held(1, group), held(2, group, (1, 12))])
+    assert (made.id, made.given_up, made.groups) == ("", (), ())
+
+
+def test_the_highest_last_term_goes_before_the_longest_log() -> None:
+    group = members(1, 2, 3, 4, 5)
+    [lost] = plan([1, 2], [held(1, group, (1, 99)), held(2, group, (2, 5), term=9)]).groups
+    assert (lost.best.replica, lost.left, lost.newest_term) == (disk(2), (disk(1), disk(2)), 9)
+    assert lost.gone == (disk(3), disk(4), disk(5))
+
+
+def test_who_learned_may_have_the_most() -> None:
+    group = members(1, 2, 3, learners=[4])
+    [lost] = plan([1, 4], [held(1, group), held(4, group, (1, 11))]).groups
+    assert lost.best.replica == disk(4)
+
+
+def test_both_halves_of_a_joint_configuration_have_to_decide() -> None:
+    group = members(1, 2, 3, outgoing=[1, 4, 5])
+    assert not plan([1, 2, 4], [held(number, group) for number in (1, 2, 4)]).id
+    [lost] = plan([1, 2, 3], [held(number, group) for number in (1, 2, 3)]).groups
+    assert lost.gone == (disk(4), disk(5))
+
+
+def test_suspects_are_there_and_cannot_elect() -> None:
+    group = members(1, 2, 3)
+    made = plan([1, 2, 3], [held(1, group), held(2, group, votes=False), held(3, group, (1, 11), votes=False)])
+    assert made.given_up == ()
+    assert made.groups[0].best.replica == disk(3)
+    led = [held(1, group, leads=True), held(2, group, votes=False), held(3, group, votes=False)]
+    assert not plan([1, 2, 3], led).id, "they will catch up with who leads"
+
+
+def test_a_log_that_cannot_be_read_is_nobody_to_go_on_with() -> None:
+    group = members(1, 2, 3, 4, 5)
+    [lost] = plan([1, 2], [held(1, group), held(2, group, (9, 99), votes=False, reads=False)]).groups
+    assert (lost.best.replica, lost.left) == (disk(1), (disk(1),))
+
+
+def test_the_metadata_come_first_and_partitions_of_which_nothing_is_left_begin_anew() -> None:
+    group = members(1, 2, 3)
+    gone = {GroupId(7): [disk(2), disk(3)], GroupId(1): [disk(1)], GroupId(8): [ReplicaId(NodeId(2), VACANT)]}
+    made = plan([1], [held(1, group), held(1, group, group=CONTROLLER_GROUP)], gone)
+    assert [(group.group, group.begins_anew) for group in made.groups] == [(0, False), (1, False), (7, True), (8, True)]
+    assert made.given_up == (disk(2), disk(3)), "a vacant seat has no disk"
+
+
+def test_the_id_stands_for_what_was_read() -> None:
+    group = members(1, 2, 3)
+    first = plan([1], [held(1, group)])
+    assert plan([1], [held(1, group, term=99)]).id == first.id, "terms come and go while nobody is elected"
+    assert plan([1], [held(1, group, (1, 11))]).id != first.id
+    assert plan([2], [held(2, group)]).id != first.id

@@ -1,0 +1,31 @@
+"""Members that only wait cost their coordinator nothing between their heartbeats."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+from raftmq.common.ids import Term, Tick
+from raftmq.core.consumer_groups.group import ConsumerGroup
+from raftmq.node.coordinator.sessions import Sessions
+from tests.core.consumer_groups.build import GROUP, Log, joining
+
+
+def test_members_are_looked_at_when_one_may_have_lapsed_or_something_has_changed() -> None:
+    log = Log()
+    log.do(joining("a"))
+    sessions = Sessions(Term(1), log.machine, Tick(0), grace_ms=0)
+    with patch.object(ConsumerGroup, "revoking", autospec=True, side_effect=ConsumerGroup.revoking) as looked:
+        for now in map(Tick, range(0, 90_000, 200)):
+            if now % 5_000 == 0:
+                sessions.heard(GROUP, "a", 30_000, now)
+            assert sessions.lapsed(now) == []
+    assert looked.call_count == 3, "at 0, 30 and 60 s"
+
+    log.do(joining("b"))  # for which "a" has to give up partitions within a minute
+    for now in map(Tick, range(90_000, 160_000, 200)):
+        for member in "ab" if now <= 149_000 else "":
+            sessions.heard(GROUP, member, 30_000, now)
+        assert sessions.lapsed(now) == []
+        assert sessions.is_expiring(GROUP, "a") == (now >= 150_000)
+    assert sessions.lapsed(Tick(178_999)) == []
+    assert [member for _, member, _ in sessions.lapsed(Tick(179_000))] == ["a", "b"]

@@ -1,0 +1,126 @@
+"""Queues and transactions, on three simulated nodes: messages are done with what was made of them, or not at all, and
+none is delivered that does not count."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftmq.errors import FencedProducer, TransactionAborted
+from raftmq.server.observe.lasting import Outcomes
+from raftmq.server.observe.metrics import Readings
+from raftmq.server.observe.queues import collect
+from raftmq.v1 import queue_pb2, types_pb2
+from tests.node.controller.nodes import formed
+from tests.node.coordinator.test_transactions import SETTLES_S, Cluster
+
+GROUP = "packing"
+
+
+class Queues(Cluster):
+    """Everything is in partition 0."""
+
+    def receive(self, wait_s: int = 1) -> list[queue_pb2.QueueMessage]:
+        request = queue_pb2.ReceiveRequest(topic="orders", group=GROUP, partition=0, max_messages=100)
+        request.max_wait.FromSeconds(wait_s)
+        return list(self.call("Queue.Receive", request, queue_pb2.ReceiveResponse).messages)
+
+    def ack(
+        self, messages: list[queue_pb2.QueueMessage], transaction: types_pb2.Transaction | None = None
+    ) -> list[str]:
+        """Why any of them was not acknowledged."""
+        tokens = [message.token for message in messages]
+        request = queue_pb2.AckRequest(topic="orders", group=GROUP, tokens=tokens, transaction=transaction)
+        answer = self.call("Queue.Ack", request, queue_pb2.AckResponse)
+        return [failure.error.reason for failure in answer.failures]
+
+    def counts(self) -> tuple[int, int, int, int]:
+        """Messages that are unseen, ready, leased, done."""
+        request = queue_pb2.DescribeGroupRequest(topic="orders", group=GROUP, partitions=[0])
+        (found,) = self.call("Queue.DescribeGroup", request, queue_pb2.DescribeGroupResponse).partitions
+        return found.unseen, found.ready, found.leased, found.done
+
+    def metrics(self) -> tuple[float, float]:
+        """How many messages are in a state, and how many there are, as partition 0's leader tells it."""
+        group = self.image(self.leader()).topics["orders"].partitions[0].group
+        readings = Readings()
+        collect(readings, self.assembly(self.leader(group)), Outcomes())
+        found = {family.name: sum(sample.value for sample in family.samples) for family in readings.families()}
+        return found["raftmq_queue_records"], found["raftmq_queue_offsets"]
+
+
+@pytest.fixture
+def cluster() -> Iterator[Queues]:
+    with formed(Queues()) as cluster:
+        cluster.begin()
+        yield cluster
+
+
+def values(messages: list[queue_pb2.QueueMessage]) -> list[str]:
+    return [message.record.value.decode() for message in messages]
+
+
+def test_messages_are_done_together_with_what_was_made_of_them(cluster: Queues) -> None:
+    for value in ("one", "two", "three"):
+        cluster.produce(value)
+    messages = cluster.receive()
+    transaction = cluster.take_over()
+    assert cluster.ack(messages[:2], transaction) == []
+    assert cluster.ack(messages[:1], transaction) == [], "once more"
+    cluster.produce("made of both", transaction, partition=1)
+    cluster.pass_time(40)  # longer than a lease
+    again = cluster.receive()
+    assert values(again) == ["three"]
+    assert cluster.counts() == (0, 0, 3, 0), "people see them as leased"
+    following = cluster.end(transaction, commit=True)
+    cluster.pass_time(SETTLES_S)
+    assert (cluster.read(1), cluster.counts()) == (["made of both"], (0, 0, 1, 2))
+    with pytest.raises((FencedProducer, TransactionAborted)):
+        cluster.ack(again, transaction)
+    assert cluster.ack(again, following) == []
+    cluster.end(following, commit=False)
+    cluster.pass_time(SETTLES_S)
+    (third,) = cluster.receive()
+    assert (third.attempt, third.failures) == (3, 1), "of these one failed: its lease had run out"
+    assert cluster.ack([third]) == []
+    assert cluster.counts() == (0, 0, 0, 3)
+
+
+def test_the_next_leader_knows_what_is_reserved(cluster: Queues) -> None:
+    cluster.produce("one")
+    cluster.produce("two")
+    messages = cluster.receive()
+    transaction = cluster.take_over()
+    cluster.ack(messages, transaction)
+    group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
+    cluster.assembly(cluster.leader(group)).host.transfer(group, None)
+    cluster.pass_time(40)
+    assert cluster.receive() == []
+    cluster.end(transaction, commit=False)
+    assert values(cluster.receive(5)) == ["one", "two"]
+
+
+def test_workers_get_what_is_committed_and_nothing_else(cluster: Queues) -> None:
+    transaction = cluster.take_over()
+    cluster.produce("before")
+    cluster.produce("aborted", transaction)
+    cluster.produce("behind")
+    first = cluster.receive()
+    assert values(first) == ["before"]
+    following = cluster.end(transaction, commit=False)
+    second = cluster.receive(5)
+    assert values(second) == ["behind"]
+    cluster.produce("committed", following)
+    assert cluster.receive() == []
+    cluster.end(following, commit=True)
+    third = cluster.receive(5)
+    assert values(third) == ["committed"]
+    assert cluster.ack(first + second + third) == []
+    assert cluster.counts() == (0, 0, 0, 3), "what is no message is counted nowhere"
+    assert cluster.metrics() == (3, 3)
+    last = cluster.take_over()
+    cluster.produce("unseen", last)
+    cluster.end(last, commit=True)
+    cluster.pass_time(SETTLES_S)
+    assert cluster.counts() == (0, 1, 0, 3), "nor before a worker has come to it"

@@ -1,0 +1,122 @@
+"""What needs somebody: each trouble is on the list, with its subject and its remedy; nothing else is."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import timedelta
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftmq.core.consumer_groups.types import TopicPartition
+from raftmq.node.broker.group_admin import Lag
+from raftmq.node.broker.monitoring import alerts, paging
+from raftmq.node.broker.monitoring.activity import declared_name, progress
+from raftmq.node.broker.monitoring.trends import SAMPLES, QueueSample, QueueTrends
+from raftmq.v1 import monitoring_pb2 as wire
+from raftmq.v1.transactions_pb2 import TransactionListing
+from tests.node.monitoring.test_explaining import snapshot
+
+KEY = (1, 7)
+LONG, SHORT = timedelta(minutes=40), timedelta(seconds=20)
+
+
+def fake(**fields: object) -> Any:
+    return SimpleNamespace(**fields)
+
+
+def test_the_worst_comes_first() -> None:
+    groups = [
+        wire.GroupActivity(group="slow", lag=9, lag_time=2 * LONG, progress=wire.GROUP_PROGRESS_SLOW),
+        wire.GroupActivity(group="billing", lag=1, lag_time=LONG, progress=wire.GROUP_PROGRESS_STUCK),
+        wire.GroupActivity(group="restarting", lag=5, lag_time=SHORT, progress=wire.GROUP_PROGRESS_ABANDONED),
+    ]
+    queues = [
+        wire.QueueActivity(topic="t", group="paused", paused=True, parked=1),
+        wire.QueueActivity(topic="t", group="amqp", declared_name="mail out", parked=1400, parked_lately=3),
+        wire.QueueActivity(topic="t", group="broken", open_breakers=1),
+        wire.QueueActivity(topic="t", group="left", ready=5, unattended_for=LONG),
+        wire.QueueActivity(topic="t", group="busy", ready=500, leased=2),
+    ]
+    transactions = [TransactionListing(id="hangs", open_for=2 * LONG), TransactionListing(id="works", open_for=SHORT)]
+    found = alerts.worst_first([
+        *alerts.of_groups(groups), *alerts.of_queues(queues), *alerts.of_transactions(transactions),
+        *alerts.of_nodes(snapshot(2)),
+    ])  # fmt: skip
+    assert [(one.title, one.WhichOneof("subject"), wire.Remedy.Name(one.remedy)[7:]) for one in found] == [
+        ("Node 2 away", "node_id", "UNSPECIFIED"),
+        ("Transaction hangs does not end", "transaction", "ABORT_TRANSACTION"),
+        ("Group billing is stuck", "group", "UNSPECIFIED"),
+        ("1,400 dead letters in mail out", "queue", "REDRIVE"),
+        ("The circuit breaker of broken (t) is open", "queue", "CLOSE_BREAKER"),
+        ("Group slow is 80 min behind", "group", "UNSPECIFIED"),
+        ("Queue left (t) has no workers", "queue", "UNSPECIFIED"),
+        ("Queue paused (t) is paused", "queue", "RESUME"),
+        ("1 dead letter in paused (t)", "queue", "REDRIVE"),
+    ]
+
+
+def test_certificates_and_disks_lead_to_their_node() -> None:
+    well = snapshot()
+    assert well.survey is not None
+    assert list(alerts.of_nodes(well)) == []
+    views = dict(well.survey.views)
+    views[3] = replace(views[3], view=replace(well.views[3], slow_sync_ms=2500, certificate_expires=well.taken + LONG))
+    found = alerts.of_nodes(replace(well, survey=replace(well.survey, views=views)))
+    assert [(one.title, one.node_id, one.urgency) for one in found] == [
+        ("The certificate of node 3 ends in 40 min", 3, wire.URGENCY_NOW),
+        ("The disk of node 3 is slow", 3, wire.URGENCY_SOON),
+    ]
+
+
+def test_partitions_are_counted_over_all_nodes() -> None:
+    parts = [wire.ShortPartitions(), wire.ShortPartitions()]
+    for number in range(5):
+        alerts.note(parts[number % 2].under_replicated, "orders", number)
+    (found,) = alerts.of_partitions(wire.PartitionCount(), parts)
+    assert found.title == "5 partitions under-replicated"
+    assert found.detail.startswith("orders/0, orders/1, orders/2 and 2 more")
+
+
+@pytest.mark.parametrize(
+    "members,lag,committed_s_ago,expected",
+    [
+        (0, Lag(9, 0, 0), 900, "IDLE"),
+        (0, Lag(9, 1, 10), 900, "ABANDONED"),
+        (1, Lag(9, 1, 10), 900, "KEEPS_UP"),
+        (1, Lag(9, 1, 600_000), 1, "SLOW"),
+        (1, Lag(9, 1, 600_000), 500, "STUCK"),
+    ],
+)
+def test_a_stuck_group_is_told_from_a_slow_one(members: int, lag: Lag, committed_s_ago: int, expected: str) -> None:
+    group = fake(size=members, offsets={TopicPartition(1, 0): fake(wall_ms=10**6 - 1000 * committed_s_ago)})
+    found = progress(group, {("orders", 0): lag}, fake(topics={"orders": fake(topic_id=1)}), 10**6)
+    assert wire.GroupProgress.Name(found) == f"GROUP_PROGRESS_{expected}"
+
+
+def test_dead_letters_grow_for_ten_minutes_and_a_queue_is_unattended_until_something_is_done() -> None:
+    trends, now = QueueTrends(), QueueSample(parked=7, is_idle=True, done=1)
+    trends.add(0, {KEY: replace(now, parked=3, recent=[1])})
+    assert trends.parked_lately(KEY, now) == 5, "one was parked just before this node led"
+    for tick in range(1, SAMPLES):
+        trends.add(tick, {KEY: now})
+    assert (trends.parked_lately(KEY, now), trends.unattended_ms(KEY, now, 100)) == (4, 100)
+    trends.add(SAMPLES, {KEY: now})
+    assert (trends.parked_lately(KEY, now), trends.unattended_ms(KEY, replace(now, done=2), 100)) == (0, 0)
+
+
+@pytest.mark.parametrize(
+    "text,name", [('{"name": "mail out"}', "mail out"), ("", ""), ("[", ""), ('{"name": 7}', ""), ("[1]", "")]
+)
+def test_a_queue_of_rabbitmq_goes_by_its_declared_name(text: str, name: str) -> None:
+    assert declared_name(fake(settings=fake(amqp_settings=text))) == name
+
+
+def test_lists_are_sorted_by_any_column_before_they_are_cut() -> None:
+    rows = [
+        wire.QueueActivity(group=name, ready=ready, unseen=unseen)
+        for name, ready, unseen in (("c", 1, 1), ("b", 0, 9), ("a", 2, 0))
+    ]
+    request = wire.ListQueueActivityRequest(sort_by="ready", descending=True, limit=2)
+    assert [row.group for row in paging.page(request, rows, lambda row: row.group, id)] == ["b", "a"]

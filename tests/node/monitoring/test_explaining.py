@@ -1,0 +1,235 @@
+"""Each cause is named with what it is concluded from, and with a step that helps."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from raftmq.common.health.health import Level, Snapshot
+from raftmq.common.health.joining import Survey
+from raftmq.common.health.types import (
+    ClusterDescription,
+    ClusterNodeDescription,
+    NodeDescription,
+    NodeLink,
+    NodeView,
+    OperationDescription,
+    PartitionDescription,
+    Restraint,
+    TopicDescription,
+)
+from raftmq.node.broker.monitoring import explaining
+from raftmq.node.broker.monitoring.explaining import Explanation, duration
+from raftmq.node.broker.monitoring.explaining_groups import explain_group, explain_queue
+from raftmq.v1 import groups_pb2, queue_pb2
+
+NOW = 1_000_000_000
+PARTITION = PartitionDescription(0, 7, 1, 4, (1, 2, 3), (1, 2, 3))
+TOPIC = TopicDescription("orders", 1, (PARTITION,), 3, min_in_sync_replicas=2)
+
+
+def nodes(**changes: object) -> tuple[ClusterNodeDescription, ...]:
+    info = {node: NodeDescription(node, "h", 9400 + node, "", fenced=False) for node in (1, 2, 3)}
+    made = [ClusterNodeDescription(info[node], 1, 0, 1, 3, controller_voter=True, disk="ample") for node in (1, 2, 3)]
+    return tuple(replace(node, **changes) if node.info.node_id == 2 else node for node in made)  # type: ignore[arg-type]
+
+
+def snapshot(
+    *silent: int, topic: TopicDescription = TOPIC, heard: bool = False, restraints: tuple[Restraint, ...] = (),
+    **changes: object,
+) -> Snapshot:  # fmt: skip
+    """`changes`: of node 2."""
+    cluster = ClusterDescription("c", "shop", nodes(**changes), 1, 3, (topic,))
+    up = [node for node in (1, 2, 3) if node not in silent]
+    links = tuple(NodeLink(node, connected=heard or node in up, heard=heard or node in up) for node in (1, 2, 3))
+    views = {
+        node: replace(cluster, view=NodeView(node, "1", tuple(link for link in links if link.node_id != node), 5,
+                                             restraints=restraints if node == 1 else ()))
+        for node in up
+    }  # fmt: skip
+    survey = Survey(views, dict.fromkeys(silent, "no answer"), dict.fromkeys(up, ()) | dict.fromkeys(silent))
+    return Snapshot(cluster, survey.replicas, {}, survey)
+
+
+def partition(**changes: object) -> TopicDescription:
+    return replace(TOPIC, partitions=(replace(PARTITION, **changes),))  # type: ignore[arg-type]
+
+
+LOST = partition(leader=None, in_sync=())
+BEHIND = Restraint("orders", (0,), "billing is furthest behind", "billing")
+
+
+def commands(found: Explanation) -> str:
+    return " | ".join(command for _, command in found.steps)
+
+
+@pytest.mark.parametrize(
+    ("seen", "level", "cause", "command"),
+    [
+        (snapshot(), Level.HEALTHY, "node 1 leads it", ""),
+        (snapshot(2, 3, topic=LOST), Level.UNAVAILABLE, "its replicas are away: nodes 2, 3", "cluster recover"),
+        (snapshot(topic=LOST), Level.UNAVAILABLE, "an election is under way", "explain partition orders 0"),
+        (snapshot(2, 3, topic=partition(in_sync=(1,))), Level.UNAVAILABLE, "takes no records", "explain node 2"),
+        (snapshot(2, topic=partition(in_sync=(1, 3))), Level.DEGRADED, "node 2 not in sync", "explain node 2"),
+        (snapshot(restraints=(BEHIND,)), Level.DEGRADED, "held back: billing", "group describe billing"),
+        (snapshot(topic=partition(leader=2), disk="full"), Level.UNAVAILABLE, "disk of its leader", "orders -p 0"),
+    ],
+)
+def test_partitions(seen: Snapshot, level: Level, cause: str, command: str) -> None:
+    topic = seen.cluster.topics[0]
+    found = explaining.explain_partition(seen, topic, topic.partitions[0])
+    assert (found.level, cause in found.cause, command in commands(found)) == (level, True, True), found
+
+
+@pytest.mark.parametrize(
+    ("seen", "cause", "command"),
+    [
+        (snapshot(), "it works", ""),
+        (snapshot(2), "down, or cut off", "raftmq serve --node 2"),
+        (snapshot(2, heard=True), "other nodes hear it", ""),
+        (snapshot(disk="low"), "nearly full", "retention"),
+        (snapshot(leaving=True), "drained", "cluster remove-node 2"),
+        (snapshot(replicas=0), "holds no replicas", "cluster balance"),
+    ],
+)
+def test_nodes(seen: Snapshot, cause: str, command: str) -> None:
+    found = explaining.explain_node(seen, 2)
+    assert found is not None
+    assert cause in found.cause, found
+    assert command in commands(found)
+    assert explaining.explain_node(seen, 9) is None
+
+
+def test_a_process_that_hangs_is_ended_first() -> None:
+    """Its ports are taken: another one cannot be started, and its disk is sound."""
+    seen = snapshot(2, disk="low")
+    assert seen.survey is not None
+    found = explaining.explain_node(replace(seen, survey=replace(seen.survey, hanging=frozenset({2}))), 2)
+    assert found is not None
+    assert "hangs" in found.cause
+    assert commands(found).startswith("kill -9 PID | systemctl start raftmq")
+    assert "nearly full when it was heard last" in found.evidence[0]
+
+
+def seeing(**changes: object) -> Snapshot:
+    """`changes`: of what node 2 says of itself."""
+    seen = snapshot()
+    assert seen.survey is not None
+    views = {
+        node: replace(said, view=replace(said.view, **{"time_ms": NOW} | changes if node == 2 else {"time_ms": NOW}))
+        for node, said in seen.survey.views.items()
+    }
+    return replace(seen, survey=replace(seen.survey, views=views))
+
+
+def test_a_slow_disk_is_named() -> None:
+    seen = seeing(slow_sync_ms=1_500)
+    found = explaining.explain_node(seen, 2)
+    assert found is not None
+    assert "its disk is slow: a sync takes 1.5 s" in found.cause
+    assert explaining.explain_cluster(seen).cause == "the disk of node 2 is slow: a sync takes 1.5 s"
+
+
+@pytest.mark.parametrize(
+    ("time_ms", "said"),
+    [(NOW + 59_000, None), (NOW + 7 * 86_400_000, "node 2 is 7 days ahead"), (NOW - 300_000, "node 2 is 5 min behind")],
+)
+def test_a_clock_that_is_wrong_is_named(time_ms: int, said: str | None) -> None:
+    found = explaining.explain_cluster(seeing(time_ms=time_ms))
+    assert (found.level is Level.HEALTHY) == (said is None)
+    assert said is None or said in found.cause
+
+
+def test_the_cluster_leads_on_to_what_is_broken() -> None:
+    assert explaining.explain_cluster(snapshot()).level is Level.HEALTHY
+    found = explaining.explain_cluster(snapshot(2, 3, topic=partition(leader=None, in_sync=())))
+    assert found.level is Level.UNAVAILABLE
+    assert commands(found).startswith(
+        "raftmq explain node 2 | raftmq explain node 3 | raftmq explain partition orders 0"
+    )
+
+
+def test_operations() -> None:
+    running = OperationDescription(
+        7, "drain_node", "running", 2, "", 0, 0, 5, 2, "waits for orders/0", NOW - 5_000, None
+    )
+    found = explaining.explain_operation(running, NOW)
+    assert (found.cause, found.evidence[1]) == ("it is running: waits for orders/0", "3 of 5 replicas moved")
+    assert "operations cancel 7" in commands(found)
+    assert explaining.explain_operation(replace(running, state="done", ended_ms=NOW), NOW).level is Level.HEALTHY
+
+
+# -- groups ------------------------------------------------------------------------------------------------------------
+
+
+def group(*members: groups_pb2.GroupMember, lag: int = 0, waits_ms: int = 0, committed_ms: int | None = None):  # type: ignore[no-untyped-def]
+    part = groups_pb2.GroupPartition(topic="orders", partition=1, lag=lag, committed_offset=5)
+    part.lag_time.FromMilliseconds(waits_ms)
+    part.member_id = members[0].member_id if members else ""
+    if committed_ms is not None:
+        part.committed_at.FromMilliseconds(NOW - committed_ms)
+    other = groups_pb2.GroupPartition(topic="orders", partition=2)
+    return groups_pb2.DescribeConsumerGroupResponse(group="billing", members=members, partitions=[part, other])
+
+
+def member(heard_ms: int = 100, **fields: object) -> groups_pb2.GroupMember:
+    made = groups_pb2.GroupMember(member_id="m1", client_id="biller", **fields)  # type: ignore[arg-type]
+    made.session_timeout.FromMilliseconds(30_000)
+    made.last_heard.FromMilliseconds(heard_ms)
+    return made
+
+
+@pytest.mark.parametrize(
+    ("seen", "cause"),
+    [
+        (group(), "nothing to read"),
+        (group(lag=5, waits_ms=60_000), "it has no members"),
+        (group(member(), lag=5, waits_ms=500, committed_ms=100), "it keeps up"),
+        (group(member(20_000), lag=5, waits_ms=60_000), "biller was not heard for 20 s"),
+        (group(member(revoking=[groups_pb2.TopicPartitions(topic="orders")]), lag=5), "partitions move"),
+        (group(member(), lag=5, waits_ms=600_000), "biller reads orders/1, and has committed nothing yet"),
+        (group(member(), lag=5, waits_ms=600_000, committed_ms=500_000), "committed nothing for 8 min"),
+        (group(member(), lag=5, waits_ms=600_000, committed_ms=100), "read more slowly than records come"),
+    ],
+)
+def test_consumer_groups(seen: groups_pb2.DescribeConsumerGroupResponse, cause: str) -> None:
+    found = explain_group(seen, NOW)
+    assert cause in found.cause, found
+    assert found.level is Level.HEALTHY or found.steps
+
+
+@pytest.mark.parametrize(
+    ("counts", "settings", "cause", "command"),
+    [
+        ({}, {}, "nothing waits", ""),
+        ({"ready": 5}, {"paused": True}, "paused", "paused=false"),
+        (
+            {"ready": 5, "breaker_trying": True},
+            {"breaker_failures": 3},
+            "circuit breaker",
+            "queue resume orders packing",
+        ),
+        ({"unseen": 5}, {}, "nobody takes messages", "queue receive orders packing"),
+        ({"parked": 2}, {}, "2 messages failed too often", "queue redrive orders packing"),
+        ({"waiting": 50, "leased": 1}, {}, "an earlier one of their key", "--state leased"),
+        ({"ready": 500, "leased": 2}, {}, "may be too few", ""),
+    ],
+)
+def test_queue_groups(counts: dict[str, object], settings: dict[str, object], cause: str, command: str) -> None:
+    described = queue_pb2.DescribeGroupResponse(partitions=[queue_pb2.QueueCounts(**counts)])  # type: ignore[arg-type]
+    described.group.topic, described.group.group = "orders", "packing"
+    described.group.settings.MergeFrom(queue_pb2.QueueGroupSettings(**settings))  # type: ignore[arg-type]
+    found = explain_queue(described)
+    assert cause in found.cause, found
+    assert command in commands(found)
+
+
+def test_lengths_of_time_are_for_people() -> None:
+    assert [duration(ms) for ms in (900, 119_000, 120_000, 7_200_000, 200_000_000)] == [
+        "0 s",
+        "119 s",
+        "2 min",
+        "2 h",
+        "2 days",
+    ]

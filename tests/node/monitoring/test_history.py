@@ -1,0 +1,63 @@
+"""Samples of nodes, and the hour that they make together."""
+
+from __future__ import annotations
+
+import math
+
+from raftmq.common.histogram import Histogram
+from raftmq.node.broker.monitoring.activity import quantile
+from raftmq.node.broker.monitoring.history import INTERVAL_MS, SAMPLES, History, join
+from raftmq.v1 import monitoring_pb2
+
+
+def values(history: monitoring_pb2.History, name: str) -> list[float | None]:
+    """None: nothing was measured."""
+    (found,) = [series.values for series in history.series if series.name == name]
+    return [None if math.isnan(value) else value for value in found]
+
+
+def of(*samples: tuple[int, float]) -> History:
+    history = History()
+    for interval, value in samples:
+        history.add(interval * INTERVAL_MS + 5, {"records_in": value, "lag_ms": value})
+    return history
+
+
+def test_a_gap_is_no_zero() -> None:
+    history = of((7, 1.0), (8, 2.0), (11, 3.0)).to_proto()
+    assert values(history, "records_in") == [1.0, 2.0, None, None, 3.0]
+    assert history.until.ToMilliseconds() == 11 * INTERVAL_MS
+
+
+def test_an_hour_is_kept() -> None:
+    history = of(*((interval, float(interval)) for interval in range(SAMPLES + 50)))
+    assert values(history.to_proto(), "records_in") == [float(interval) for interval in range(50, SAMPLES + 50)]
+
+
+def test_a_clock_that_goes_back_replaces_what_it_had() -> None:
+    history = of((7, 1.0), (8, 2.0), (9, 3.0), (8, 4.0))
+    assert values(history.to_proto(), "records_in") == [1.0, 4.0]
+    assert history.newest["records_in"] == 4.0
+
+
+def test_nodes_are_joined_interval_by_interval() -> None:
+    """Rates add up, and of times the longest counts; a node that began later, or is behind, has no part in the rest."""
+    early, late = of((7, 1.0), (8, 2.0), (9, 3.0)).to_proto(), of((9, 10.0), (10, 20.0)).to_proto()
+    joined = join([early, monitoring_pb2.History(), late])
+    assert values(joined, "records_in") == [1.0, 2.0, 13.0, 20.0]
+    assert values(joined, "lag_ms") == [1.0, 2.0, 10.0, 20.0]
+    assert join([]) == monitoring_pb2.History()
+
+
+def test_a_quantile_is_of_what_came_since() -> None:
+    histogram = Histogram([1.0, 2.0, 4.0])
+    assert math.isnan(quantile(histogram.spread(), (), 0.99))
+    for _ in range(100):
+        histogram.add(0.5)
+    before = histogram.spread().counts
+    assert quantile(histogram.spread(), (), 0.5) == 0.5
+    for _ in range(10):
+        histogram.add(3.0)
+    assert quantile(histogram.spread(), before, 0.5) == 3.0
+    histogram.add(100.0)
+    assert quantile(histogram.spread(), (*histogram.spread().counts[:-1], 0), 0.99) == 4.0

@@ -1,0 +1,31 @@
+"""The picture of the cluster that all who look share for a while."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from raftmq.common.ids import NodeId
+from raftmq.node.broker.cluster_service import OtherNodes
+from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
+from raftmq.node.broker.monitoring import overview
+from raftmq.v1 import cluster_pb2, types_pb2
+
+
+async def test_a_busy_machine_is_no_reason_to_show_an_old_picture(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def describe(*_: object) -> cluster_pb2.DescribeClusterResponse:
+        return cluster_pb2.DescribeClusterResponse(header=types_pb2.ResponseHeader(node_id=1), cluster_name="c")
+
+    async def late(work: Callable[..., Any], *arguments: Any) -> Any:
+        await asyncio.sleep(0.1)
+        return work(*arguments)
+
+    monkeypatch.setattr(asyncio, "to_thread", late)
+    nodes = cast(OtherNodes, SimpleNamespace(with_me=lambda: [NodeId(1)]))
+    snapshots = overview.ClusterSnapshots(nodes, cast(CallDispatcher, SimpleNamespace(call=describe)))
+    assert (await snapshots.get()).cluster.name == "c"
+    assert snapshots.refresh_after_s <= overview.KEPT_S

@@ -1,0 +1,30 @@
+"""What people are told of a message that a transaction decides on."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import Offset
+from raftmq.core.partition.queues.commands import Configure
+from raftmq.core.partition.queues.settings import QueueSettings
+from raftmq.core.records.entry import LogEntry
+from raftmq.node.broker.monitoring.tracing import IN_TRANSACTION, RecordTrace, state_of
+from raftmq.v1 import monitoring_pb2
+from tests.core.partition.queues.build import GROUP, Partition
+
+
+def test_an_acknowledgement_that_may_not_count_is_told_as_one() -> None:
+    partition, entries = Partition(), list[LogEntry]()
+    apply = partition.machine.apply
+    partition.machine.apply = lambda entry: entries.append(entry) or apply(entry)  # type: ignore[func-returns-value, method-assign]
+    partition.publish(1)
+    partition.ask(Configure(GROUP, QueueSettings(lease_ms=50), Offset(0)))
+    partition.introduce(0, 1)
+    partition.reserve(partition.grant().lease, 0, elapsed=5)
+    assert state_of(partition.machine, GROUP, 0, partition.now) == "with worker w, until its transaction ends"
+    partition.end()
+    assert state_of(partition.machine, GROUP, 0, partition.now) == "done"
+    trace = RecordTrace(0, {GROUP: 50})
+    trace.read(entries)
+    assert [(kind, worker, detail) for _, _, kind, worker, detail in trace.events] == [
+        (monitoring_pb2.RECORD_EVENT_KIND_DELIVERED, "w", ""),
+        (monitoring_pb2.RECORD_EVENT_KIND_ACKNOWLEDGED, "w", IN_TRANSACTION),
+    ]

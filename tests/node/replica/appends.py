@@ -1,0 +1,64 @@
+"""Requests to append, as short as tests want them, and what comes of them."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine, Sequence
+from typing import Any
+
+from raftmq.common.ids import GroupId, Offset
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.records.batch import CheckedBatch, PlainRecords
+from raftmq.core.records.entry import LogEntry
+from raftmq.errors import RaftmqError
+from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, TopicLimits
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.log import Extents
+from raftmq.settings import NO_LIMIT, DepthLimit
+
+
+def request(
+    records: CheckedBatch | PlainRecords,
+    acks: Acks = Acks.ALL,
+    min_in_sync: int = 2,
+    expected: Offset | None = None,
+    depth: DepthLimit = NO_LIMIT,
+    queue_groups: Sequence[QueueGroupRecord] = (),
+    max_batch_bytes: int = 1 << 20,
+) -> AppendRequest:
+    return AppendRequest(records, acks, TopicLimits(min_in_sync, max_batch_bytes, depth, queue_groups), expected)
+
+
+def append(
+    host: LocalPartitions,
+    group: int,
+    batch: CheckedBatch,
+    acks: Acks = Acks.ALL,
+    min_in_sync: int = 2,
+    timeout_ms: int = 5_000,
+    expected: Offset | None = None,
+    depth: DepthLimit = NO_LIMIT,
+    queue_groups: Sequence[QueueGroupRecord] = (),
+) -> Coroutine[Any, Any, Ack]:
+    return host.append(GroupId(group), request(batch, acks, min_in_sync, expected, depth, queue_groups), timeout_ms)
+
+
+def acked(answers: list[Ack | RaftmqError]) -> Ack:
+    """The only one of `answers`."""
+    assert len(answers) == 1, answers
+    assert isinstance(answers[0], Ack), answers
+    return answers[0]
+
+
+def refused(answers: list[Ack | RaftmqError]) -> RaftmqError:
+    """The only one of `answers`."""
+    assert len(answers) == 1, answers
+    assert isinstance(answers[0], RaftmqError), answers
+    return answers[0]
+
+
+def extents_of(entries: Sequence[LogEntry]) -> Extents:
+    """Of a log with these entries, all of them applied."""
+    extents = Extents()
+    for entry in entries:
+        extents.add(entry)
+    return extents

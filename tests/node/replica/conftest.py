@@ -1,0 +1,12 @@
+"""A group on three nodes."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.node.replica.world import World
+
+
+@pytest.fixture
+def world() -> World:
+    return World().create_group()

@@ -1,0 +1,119 @@
+"""Many groups that are behind on one node at once: together they would send more than its link and its queue take."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from raftmq.common.ids import GroupId, NodeId, Tick
+from raftmq.core.raft.types import Membership
+from raftmq.core.records.batch import check_batch, make_batch
+from raftmq.node.interfaces import Channel, Frame
+from raftmq.node.replica.leader.append import Ack, Acks, PendingAppend
+from raftmq.node.replica.rounds import AT_ONCE, LinkFlowControl
+from raftmq.node.transport.codec import decode_frame, encode_frame, parse_frame
+from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
+from raftmq.v1 import types_pb2
+from tests.node.replica.appends import request
+from tests.node.replica.world import World
+
+GROUPS = [GroupId(number) for number in range(1, 31)]
+LEADER, AWAY = NodeId(1), NodeId(3)
+BYTES_PER_MS = 2_000
+KIB = 1024
+
+
+class SlowLink(World):
+    """What the first node says to the third waits in the queue of production, and travels at ``BYTES_PER_MS``."""
+
+    def __init__(self, tail_bytes: int) -> None:
+        self.queues = {channel: SendQueue(OutboxLimits(max_bytes=1024 * KIB)) for channel in Channel}
+        self.busy: set[Channel] = set()
+        self.overflows = 0
+        self.bytes = 0
+        super().__init__(tail_bytes=tail_bytes)
+
+    def has_room(self, source: NodeId, target: NodeId, channel: Channel, more: int) -> bool:
+        return (source, target) != (LEADER, AWAY) or self.queues[channel].has_room(channel, more)
+
+    def send(self, source: NodeId, target: NodeId, channel: Channel, frame: Frame) -> None:
+        if (source, target) != (LEADER, AWAY) or (source, target) in self.cut:
+            super().send(source, target, channel, frame)
+        elif self.queues[channel].offer(encode_frame(frame)):
+            self._carry(channel)
+        else:
+            self.overflows += 1
+            self.queues[channel].clear()
+            self._at(100, self.nodes[LEADER], partial(self.nodes[LEADER].replicas.on_peer_up, AWAY, channel))
+
+    def _carry(self, channel: Channel) -> None:
+        if channel in self.busy or (data := self.queues[channel].take()) is None:
+            return
+        self.busy.add(channel)
+
+        def arrive() -> None:
+            self.busy.discard(channel)
+            self.bytes += len(data)
+            source, target = self.nodes[LEADER], self.nodes[AWAY]
+            decoded = decode_frame(parse_frame(data), source.replica, target.replica)
+            target.replicas.on_frame(source.info, decoded.frame)
+            self._carry(channel)
+
+        self._at(len(data) // BYTES_PER_MS + 1, self.nodes[LEADER], arrive)
+
+    def behind(self) -> None:
+        """One leader for all groups, and a node that misses 150 KiB of each."""
+        members = Membership(frozenset(node.replica for node in self.nodes.values()))
+        for group in GROUPS:
+            for node in self.nodes.values():
+                node.replicas.create(group, members, eager=node.number == LEADER)
+        assert self.run(20_000, lambda: all(self.group(LEADER, group).can_serve() for group in GROUPS))
+        self.cut_off(AWAY)
+        for _ in range(3):
+            answers: list[object] = []
+            for group in GROUPS:
+                self._append(group, answers)
+            assert self.run(10_000, lambda answers=answers: len(answers) == len(GROUPS))  # type: ignore[misc]
+            assert all(isinstance(answer, Ack) for answer in answers)
+
+    def _append(self, group: GroupId, answers: list[object]) -> None:
+        batch = check_batch(make_batch([types_pb2.Record(value=bytes(50 * KIB))]), max_batch_bytes=1024 * KIB)
+        replicas, now = self.nodes[LEADER].replicas, self.time.tick()
+        leadership = replicas.leadership(group)
+        assert leadership is not None
+        append = PendingAppend(request(batch, Acks.QUORUM), now, Tick(now + 10_000), answers.append)
+        leadership.append(append, now, self.time.wall_ms())
+        replicas.touch(group)
+
+    def is_level(self) -> bool:
+        return all(self.group(AWAY, g).node.last_index == self.group(LEADER, g).node.last_index for g in GROUPS)
+
+
+def test_a_node_that_is_behind_in_many_groups_gets_everything_once_and_as_fast_as_its_link_is() -> None:
+    for tail_bytes in (100 * KIB, 64 * 1024 * KIB):  # read back from disk, or sent from memory
+        world = SlowLink(tail_bytes)
+        world.behind()
+        missing = 3 * 50 * KIB * len(GROUPS)
+        world.bytes, began = 0, world.time.now
+        world.heal()
+        assert world.run(60_000, world.is_level), world.bytes
+        assert world.overflows == 0
+        assert world.bytes < 1.1 * missing
+        assert world.time.now - began < 1.5 * missing / BYTES_PER_MS
+
+
+def test_those_who_found_no_room_ask_again_some_at_a_time_in_the_order_in_which_they_came() -> None:
+    full = {AWAY}
+    links = LinkFlowControl(lambda node, channel, more: node not in full and more < 1_000)
+    groups = [GroupId(number) for number in range(AT_ONCE + 3, 0, -1)]
+    assert not any(links.takes(group, AWAY, Channel.BULK) for group in groups)
+    assert links.next() == [], "there is no room yet"
+    full.clear()
+    assert links.next() == groups[:AT_ONCE]
+    assert links.next() == groups[AT_ONCE:]
+    assert links.next() == []
+    assert links.takes(groups[0], AWAY, Channel.BULK)
+    links.fill(AWAY, Channel.BULK, 1_000)
+    assert not links.takes(groups[1], AWAY, Channel.BULK), "what this round sends counts, too"
+    assert links.takes(groups[1], AWAY, Channel.RAFT), "the other stream has a queue of its own"
+    links.begin()
+    assert links.takes(groups[1], AWAY, Channel.BULK)

@@ -1,0 +1,92 @@
+"""Records that an operator deletes: the log begins later, for readers and on the disks; on simulated nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftmq.common.ids import Offset
+from raftmq.core.metadata.queue_groups import SetQueueGroup
+from raftmq.errors import OffsetOutOfRange, PreconditionFailed
+from raftmq.node.replica.leader.append import Acks
+from raftmq.settings import QueueSettings
+from tests.node.controller.nodes import formed
+from tests.node.replica.test_host import GROUP, Partition
+from tests.node.replica.test_queue_holding import Queue
+
+RECORDS = 10
+
+
+def delete(cluster: Partition, before: int) -> int:
+    lead = cluster.lead
+    cluster.checker.histories.deleted_below[GROUP] = Offset(before)
+    return cluster.do(lead, cluster.host(lead).delete_records(GROUP, Offset(before), 5_000)).log_start_offset
+
+
+@pytest.fixture
+def partition() -> Iterator[Partition]:
+    with formed(Partition()) as cluster:
+        cluster.create_topic("orders")
+        for _ in range(RECORDS // 2):
+            cluster.produce(cluster.lead, b"a", b"b")
+        yield cluster
+
+
+def test_a_reader_begins_where_the_log_does(partition: Partition) -> None:
+    assert delete(partition, 3) == 3, "within a batch"
+    with pytest.raises(OffsetOutOfRange) as refused:
+        partition.fetch(partition.lead, 2)
+    assert refused.value.metadata["log_start_offset"] == "3"
+    assert partition.fetch(partition.lead, 3).batches[0].base_offset == 2
+    assert delete(partition, 1) == 3, "what is gone stays gone"
+    with pytest.raises(OffsetOutOfRange):
+        delete(partition, RECORDS + 1)
+
+
+def test_the_entries_are_gone_from_every_disk(partition: Partition) -> None:
+    assert delete(partition, RECORDS) == RECORDS
+    partition.pass_time(1)
+    groups = [partition.group(number, GROUP) for number in partition.nodes]
+    assert {group.machine.log_start_offset for group in groups} == {RECORDS}
+    assert all(group.row.raft_start > RECORDS // 2 for group in groups)
+    assert partition.produce(partition.lead, b"c").base_offset == RECORDS
+
+
+def test_a_replica_that_was_behind_keeps_the_entries_for_a_while_only(partition: Partition) -> None:
+    lead = partition.lead
+    away = next(other for other in partition.others(lead) if other != partition.leader())
+    partition.nodes[away].speed.hung = True
+    for _ in range(2):
+        partition.produce(lead, bytes(600_000), acks=Acks.QUORUM)
+    delete(partition, RECORDS + 2)
+    assert partition.group(lead, GROUP).extents.size > 1_000_000, "the replica may still come back for them"
+    partition.nodes[away].speed.hung = False
+    partition.pass_time(30)
+    assert partition.group(partition.lead, GROUP).extents.size < 1_000_000
+
+
+@pytest.fixture
+def queue() -> Iterator[Queue]:
+    with formed(Queue()) as cluster:
+        cluster.form(retention_bytes=0)
+        yield cluster
+
+
+def test_what_is_ready_is_skipped_and_what_is_parked_stays(queue: Queue) -> None:
+    queue.park([b"parked"])
+    queue.produce(queue.lead, b"ready")
+    assert delete(queue, 2) == 2
+    group = queue.machine.queues.groups[next(iter(queue.machine.queues.groups))]
+    assert (len(group.parked.offsets), group.ready, list(queue.machine.queues.held.records)) == (1, 0, [0])
+
+
+def test_what_a_queue_keeps_until_it_is_acknowledged_is_not_deleted(queue: Queue) -> None:
+    lead = queue.lead
+    keeps = SetQueueGroup("orders", "workers", QueueSettings(retention="delete_on_ack"))
+    queue.do(lead, queue.at(lead).queue_groups.set(keeps, 10_000))
+    queue.park([b"parked"])
+    queue.produce(lead, b"ready")
+    with pytest.raises(PreconditionFailed, match="offset 1"):
+        delete(queue, 2)
+    assert delete(queue, 1) == 1

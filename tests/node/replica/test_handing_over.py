@@ -1,0 +1,148 @@
+"""Acknowledge and publish: the batch is appended while no other entry of the queues is in flight."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from raftmq.common.ids import LeaseId, NodeId, Offset
+from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.partition.queues.commands import Extend, Extended, Hold, Settle, SettleKind
+from raftmq.core.records.batch import check_batch, make_batch
+from raftmq.errors import DeadlineExceeded, MessageTooLarge, NotLeader, Outcome
+from raftmq.node.replica.leader.append import Ack
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.queues.local_queues import LocalQueues
+from raftmq.node.replica.queues.queue_leader import ENTRY_BYTES
+from raftmq.node.replica.queues.requests import DeliveryToken, PublishRequest, SettleRequest
+from raftmq.node.replica.queues.settings import SettingsContext
+from raftmq.settings import QueueSettings
+from raftmq.v1 import types_pb2
+from tests.node.replica.appends import request
+from tests.node.replica.test_verdicts_with_batch import GROUP, SECRET, depths, leased
+from tests.node.replica.world import GROUP as PARTITION
+from tests.node.replica.world import World
+
+RECORD = QueueGroupRecord(int(GROUP), 1, "workers", QueueSettings())
+LIMIT_MS = 60_000
+
+
+def host_of(world: World) -> LocalQueues:
+    replicas = world.nodes[NodeId(world.elect())].replicas
+
+    reader: Any = None
+    log = LocalPartitions(replicas, reader, world.time, 1 << 20)
+    return LocalQueues(log, world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
+
+
+def handover(offset: int, value: bytes, key: bytes = b"", limit_ms: int = LIMIT_MS) -> PublishRequest:
+    batch = check_batch(make_batch([types_pb2.Record(value=value)], message_id=f"{offset}"), max_batch_bytes=1 << 20)
+    tokens = [DeliveryToken(1, offset, SECRET)]
+    acks = SettleRequest(tokens, SettleKind.ACK, limit_ms, processed_keys=[key] if key else [])
+    return PublishRequest(acks, request(batch))
+
+
+async def drive(world: World, *tasks: asyncio.Task[Any]) -> None:
+    """Let both the loop and the world go on until the tasks are done."""
+    while not all(task.done() for task in tasks):
+        for _ in range(10):
+            await asyncio.sleep(0)
+        world.run(1)
+
+
+def hand_over(host: LocalQueues, what: PublishRequest) -> asyncio.Task[Ack | list[int]]:
+    return asyncio.create_task(host.leader(PARTITION).group(RECORD).publish(what))
+
+
+async def test_it_waits_for_what_was_asked_before_and_goes_before_what_is_asked_later() -> None:
+    world = leased(records=2)
+    host = host_of(world)
+    leader = host.leader(PARTITION)
+    before = asyncio.create_task(leader.execute(Extend(GROUP, LeaseId(1), SECRET, 400)))
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)  # it is under way
+    first, second = hand_over(host, handover(0, b"one")), hand_over(host, handover(1, b"two"))
+    await drive(world, before, first, second)
+    assert isinstance(before.result(), Extended)
+    answers = first.result(), second.result()
+    assert all(isinstance(answer, Ack) for answer in answers)
+    assert world.run(5_000, lambda: depths(world) == [(2, 0)] * 3)
+    assert world.records(1) == [[b"work", b"work"], [b"one"], [b"two"]]
+
+
+async def test_the_same_again_is_a_duplicate_and_another_message_of_the_work_publishes_nothing() -> None:
+    world = leased(records=2)
+    host = host_of(world)
+    for is_repeated in (False, True):
+        task = hand_over(host, handover(0, b"one", key=b"a"))
+        await drive(world, task)
+        answer = task.result()
+        assert isinstance(answer, Ack)
+        assert answer.duplicate is is_repeated
+    task = hand_over(host, handover(1, b"again", key=b"a"))
+    await drive(world, task)
+    assert task.result() == [0]
+    assert world.run(5_000, lambda: depths(world) == [(2, 0)] * 3)
+    assert world.records(1) == [[b"work", b"work"], [b"one"]]
+
+
+async def test_whose_turn_does_not_come_has_surely_done_nothing() -> None:
+    world = leased()
+    host = host_of(world)
+    leader = host.leader(PARTITION)
+    before = asyncio.create_task(leader.execute(Extend(GROUP, LeaseId(1), SECRET, 400)))
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    with pytest.raises(DeadlineExceeded) as caught:  # the world stands still
+        await hand_over(host, handover(0, b"one", limit_ms=1))
+    assert caught.value.outcome is Outcome.NOT_APPLIED
+    late = hand_over(host, handover(0, b"one"))
+    for _ in range(3):
+        await asyncio.sleep(0)
+    leader.close()
+    with pytest.raises(NotLeader):
+        await late
+    await drive(world, before)
+    assert depths(world) == [(0, 1)] * 3
+
+
+async def test_what_is_gathered_becomes_entries_that_other_nodes_take() -> None:
+    """While a turn is waited for ops gather without end; together they could be more than a message may hold."""
+    world = leased()
+    host = host_of(world)
+    leader = host.leader(PARTITION)
+    keys = tuple(bytes([number]) * 250 for number in range(200))
+    op = Settle(GROUP, LeaseId(99), SECRET, SettleKind.ACK, tuple(range(200)), processed_keys=keys)
+    before = world.group(world.elect()).node.last_index
+    tasks = [asyncio.create_task(leader.execute(op)) for _ in range(60)]
+    await drive(world, *tasks)
+    written = world.group(world.elect()).node.last_index - before
+    assert written >= 60 * 200 * 250 // ENTRY_BYTES
+    assert written < 60, "they share entries all the same"
+
+
+async def test_an_op_that_no_other_node_would_take_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftmq.node.replica.queues.queue_leader.OP_BYTES_MAX", 10_000)
+    world = leased()
+    leader = host_of(world).leader(PARTITION)
+    before = world.group(world.elect()).node.last_index
+    task = asyncio.create_task(leader.execute(Hold(Offset(0), bytes(20_000))))
+    with pytest.raises(MessageTooLarge):
+        await task
+    assert world.group(world.elect()).node.last_index == before
+
+
+async def test_a_turn_that_nobody_waits_for_is_not_kept() -> None:
+    world = leased()
+    host = host_of(world)
+    leader = host.leader(PARTITION)
+    before = asyncio.create_task(leader.execute(Extend(GROUP, LeaseId(1), SECRET, 400)))
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)  # it is under way
+    with pytest.raises(DeadlineExceeded):  # the world stands still
+        await hand_over(host, handover(0, b"one", limit_ms=1))
+    assert not leader._idle_callbacks
+    await drive(world, before)

@@ -1,0 +1,223 @@
+"""Liveness between nodes: led sets, versions, disputes; and what time it is."""
+
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
+from raftmq.node.interfaces import LedSet, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
+from raftmq.node.replica.liveness.heartbeats import NEVER, NodeHeartbeats
+
+G, H = GroupId(7), GroupId(8)
+
+
+class Node:
+    """One end, with the terms of its replicas."""
+
+    def __init__(self, number: int, boot: int = 1) -> None:
+        self.terms: dict[GroupId, Term] = {}
+        self.info = PeerInfo(NodeId(number), StoreId(number * 11), BootCount(boot))
+        self.beats = NodeHeartbeats(self.terms.get)
+        self.beats.set_peers([NodeId(n) for n in (1, 2) if n != number])
+
+    @property
+    def replica(self) -> ReplicaId:
+        return ReplicaId(self.info.node, self.info.store)
+
+
+def exchange(leader: Node, follower: Node, now: int) -> tuple[NodeHeartbeat, list[tuple[GroupId, Term]]]:
+    """One heartbeat and its answer. Returns the heartbeat, and what the leader learns it no longer leads."""
+    beat = leader.beats.beat(follower.info.node)
+    follower.beats.heard(leader.info, Tick(now))
+    ack, _ = follower.beats.on_heartbeat(leader.info, beat)
+    leader.beats.heard(follower.info, Tick(now))
+    return beat, leader.beats.on_ack(follower.info, ack, Tick(now))
+
+
+def pair() -> tuple[Node, Node]:
+    leader, follower = Node(1), Node(2)
+    for node in (leader, follower):
+        node.terms[G] = Term(4)
+    leader.beats.lead(G, Term(4), {NodeId(2)})
+    return leader, follower
+
+
+def test_the_list_travels_only_until_it_is_known() -> None:
+    leader, follower = pair()
+    first, _ = exchange(leader, follower, 10)
+    second, _ = exchange(leader, follower, 20)
+    assert first.led is not None
+    assert first.led.terms == {G: 4}
+    assert second.led is None
+    leader.beats.lead(H, Term(2), {NodeId(2)})
+    third, _ = exchange(leader, follower, 30)
+    assert third.led is not None
+    assert (third.led.terms, third.led.since) == ({H: 2}, first.led_version), "and then only what has changed"
+    assert follower.beats.peer(leader.info.node).held == {G: 4, H: 2}
+
+
+def test_a_node_of_a_former_version_gets_whole_lists() -> None:
+    leader, follower = pair()
+    first = leader.beats.beat(follower.info.node)
+    leader.beats.on_ack(follower.info, NodeHeartbeatAck(1, first.led_version, {}, takes_changes=False), Tick(10))
+    leader.beats.lead(H, Term(2), {NodeId(2)})
+    second = leader.beats.beat(follower.info.node)
+    assert second.led == LedSet(second.led_version, {G: Term(4), H: Term(2)})
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_who_holds_a_version_holds_just_its_groups_whatever_is_lost_late_or_repeated(seed: int) -> None:
+    rng, (leader, follower) = Random(seed), pair()
+    there, beats, acks = follower.info.node, [], []
+    led, versions, changes = {G: Term(4)}, {0: {}}, 0
+    for step in range(1, 1_000):
+        group, chance = GroupId(rng.randrange(1, 200 if seed % 2 else 9)), rng.random()
+        if chance < 0.2:
+            led[group] = Term(rng.randrange(1, 4))
+            leader.beats.lead(group, led[group], {there})
+        elif chance < 0.35:
+            led.pop(group, None)
+            leader.beats.unlead(group)
+        elif chance < 0.55:
+            beats.append(leader.beats.beat(there))
+            assert versions.setdefault(beats[-1].led_version, dict(led)) == led
+            changes += bool(beats[-1].led and beats[-1].led.since)
+        elif chance < 0.8 and beats:
+            acks.append(follower.beats.on_heartbeat(leader.info, rng.choice(beats[-4:]))[0])
+        elif chance < 0.98 and acks:
+            leader.beats.on_ack(follower.info, rng.choice(acks[-4:]), Tick(step))
+        elif chance < 0.99:
+            follower = Node(2)  # it has forgotten all
+        else:
+            led.clear()
+            leader.beats.set_peers([])
+            leader.beats.set_peers([there])
+        known = follower.beats.peer(leader.info.node)
+        assert known.held == versions[known.held_version]
+    assert changes > 20
+    for now in (2_000, 2_001):
+        exchange(leader, follower, now)
+    assert follower.beats.peer(leader.info.node).held == led
+
+
+def test_changes_do_not_pile_up_for_a_node_that_is_away() -> None:
+    leader, follower = pair()
+    exchange(leader, follower, 10)
+    for group in map(GroupId, range(100, 1_100)):
+        leader.beats.lead(group, Term(1), {NodeId(2)})
+        leader.beats.unlead(group)
+    beat, _ = exchange(leader, follower, 20)
+    assert beat.led == LedSet(beat.led_version, {G: Term(4)})
+
+
+def test_contacts_are_as_fresh_as_the_node_and_only_for_the_term_that_is_led() -> None:
+    leader, follower = pair()
+    assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
+    exchange(leader, follower, 10)
+    exchange(leader, follower, 25)
+    assert follower.beats.leader_contact(G, Term(4), leader.replica) == 25
+    assert follower.beats.leader_contact(G, Term(5), leader.replica) == NEVER
+    assert leader.beats.follower_contact(G, Term(4), follower.replica) == 25
+    assert leader.beats.follower_contact(H, Term(4), follower.replica) == NEVER
+
+
+def test_an_acknowledgement_from_before_the_group_was_led_does_not_count() -> None:
+    leader, follower = pair()
+    exchange(leader, follower, 10)
+    leader.beats.lead(H, Term(2), {NodeId(2)})
+    assert leader.beats.follower_contact(H, Term(2), follower.replica) == NEVER
+    follower.terms[H] = Term(2)
+    exchange(leader, follower, 20)
+    assert leader.beats.follower_contact(H, Term(2), follower.replica) == 20
+
+
+def test_a_follower_that_went_on_to_a_higher_term_disputes_and_the_leader_is_told() -> None:
+    leader, follower = pair()
+    exchange(leader, follower, 10)
+    follower.terms[G] = Term(6)
+    follower.beats.term_changed(G)
+    _, over = exchange(leader, follower, 20)
+    assert over == [(G, Term(6))]
+    assert leader.beats.follower_contact(G, Term(4), follower.replica) == NEVER
+
+
+def test_a_node_without_the_replica_does_not_keep_a_leader_alive() -> None:
+    leader, follower = pair()
+    del follower.terms[G]
+    _, over = exchange(leader, follower, 10)
+    assert over == []
+    assert leader.beats.follower_contact(G, Term(4), follower.replica) == NEVER
+
+
+def test_what_is_no_longer_led_leaves_the_set() -> None:
+    leader, follower = pair()
+    exchange(leader, follower, 10)
+    leader.beats.unlead(G)
+    exchange(leader, follower, 20)
+    assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
+
+
+def test_a_restarted_node_starts_from_nothing_and_a_late_frame_of_the_old_one_is_known_as_such() -> None:
+    leader, follower = pair()
+    exchange(leader, follower, 10)
+    reborn = Node(1, boot=2)
+    assert follower.beats.heard(reborn.info, Tick(20))
+    assert follower.beats.peer(NodeId(1)).boot == 2
+    assert follower.beats.leader_contact(G, Term(4), leader.replica) == NEVER
+    assert not follower.beats.heard(leader.info, Tick(30))
+    assert follower.beats.peer(NodeId(1)).boot == 2
+    assert follower.beats.peer(NodeId(1)).heard == 20
+
+
+def test_a_lost_list_is_sent_again() -> None:
+    leader, follower = pair()
+    leader.beats.beat(follower.info.node)  # lost
+    beat, _ = exchange(leader, follower, 10)
+    assert beat.led is not None
+
+
+def test_another_disk_under_the_same_node_number_is_not_the_same_replica() -> None:
+    leader, follower = pair()
+    exchange(leader, follower, 10)
+    impostor = ReplicaId(leader.info.node, StoreId(999))
+    assert follower.beats.leader_contact(G, Term(4), impostor) == NEVER
+
+
+@pytest.mark.parametrize(
+    ("mine", "others", "plausible"),
+    [
+        (5_000, [], 5_000),
+        (5_000, [9_000], 5_000),
+        (5_000, [9_000, 9_010], 9_000),
+        (9_999, [9_000, 9_010], 9_010),
+        (9_005, [9_000, 9_010], 9_005),
+        (5_000, [9_000, 1_000], 5_000),
+        (5_000, [9_000, 9_010, 4_000], 5_000),
+        (5_000, [9_000, 9_010, 9_020], 9_000),
+    ],
+)
+def test_a_wall_clock_is_believed_unless_most_others_speak_against_it(
+    mine: int, others: list[int], plausible: int
+) -> None:
+    beats = NodeHeartbeats(lambda _: None)
+    beats.set_peers([NodeId(number) for number in range(2, 10)])
+    for number, wall_ms in enumerate(others, 2):
+        peer = PeerInfo(NodeId(number), StoreId(1), BootCount(1))
+        beats.heard(peer, Tick(100))
+        beats.on_heartbeat(peer, NodeHeartbeat(1, 0, None, wall_ms=wall_ms))
+    assert beats.plausible_wall(Tick(100), mine) == plausible
+    assert beats.plausible_wall(Tick(170), mine + 70) == plausible + 70, "their clocks go on, heard or not"
+
+
+def test_nodes_learn_where_kafkas_clients_reach_each_other() -> None:
+    leader, follower = pair()
+    assert follower.beats.peer(NodeId(1)).kafka_address is None
+    leader.beats.kafka_address = "broker-1", 9701
+    exchange(leader, follower, 1)
+    assert exchange(leader, follower, 2)[0].kafka_address is None, "it is known"
+    assert follower.beats.peer(NodeId(1)).kafka_address == ("broker-1", 9701)
+    assert leader.beats.peer(NodeId(2)).kafka_address is None, "a node of an older release does not say"
+    again = Node(2, boot=2)
+    exchange(leader, again, 3)
+    exchange(leader, again, 4)
+    assert again.beats.peer(NodeId(1)).kafka_address == ("broker-1", 9701)

@@ -1,0 +1,34 @@
+"""Disks that were all put back, from copies that were not made at one moment: the newest has more than the others."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import NodeId
+from raftmq.node.replica.leader.append import Ack
+from tests.node.replica.test_damage import filled, whole_again
+from tests.node.replica.world import World
+
+
+def produce(world: World, value: bytes) -> None:
+    answers = world.produce(world.elect(), value, min_in_sync=2)
+    assert world.run(10_000, until=lambda: bool(answers))
+    assert isinstance(answers[0], Ack)
+
+
+def test_copies_that_do_not_fit_together_run_with_what_a_majority_of_them_has() -> None:
+    world, _ = filled()
+    older = {number: world.nodes[number].store.disk.copy() for number in (NodeId(1), NodeId(2))}
+    for value in (b"only", b"in", b"the newest copy"):
+        produce(world, value)
+    assert world.run(5_000, until=world.equal)
+    for number in world.nodes:
+        world.crash(number)
+    for number, copy in older.items():
+        world.nodes[number].store.put_back(copy)
+        world.restart(number)
+    produce(world, b"after")
+    agreed = world.records(1)
+
+    world.restart(3)
+    assert world.run(60_000, until=lambda: whole_again(world, 3)), world.describe()
+    assert world.records(3)[: len(agreed)] == agreed
+    assert [b"only"] not in world.records(3)

@@ -1,0 +1,86 @@
+"""Memory is given back once after a load, and not while there is one."""
+
+from __future__ import annotations
+
+import platform
+import subprocess
+import sys
+
+import pytest
+
+from raftmq.node.interfaces import StorageError
+from raftmq.node.replica.idle_memory import KEPT_BYTES, QUIET_BYTES, QUIET_LOOKS, WORTH_BYTES, IdleMemory
+
+
+class Held:
+    """What a node holds."""
+
+    def __init__(self) -> None:
+        self.tables = 0
+        self.entries = 0
+        self.flushes = 0
+        self.failures: list[StorageError] = []
+        self.error: StorageError | None = None
+        self.idle = IdleMemory(lambda: self.tables, self.flush, lambda: self.entries, self.evict, self.failures.append)
+
+    def flush(self) -> None:
+        if self.error is not None:
+            raise self.error
+        self.flushes += 1
+        self.tables = 0
+
+    def evict(self, most: int) -> None:
+        self.entries = min(self.entries, most)
+
+    def looks(self, count: int) -> list[bool]:
+        return [self.idle.is_due() for _ in range(count)]
+
+
+async def test_what_a_load_has_left_is_given_back_once() -> None:
+    held = Held()
+    held.tables, held.entries = 5 * WORTH_BYTES, 5 * WORTH_BYTES
+    assert held.looks(QUIET_LOOKS + 1) == [False] * QUIET_LOOKS + [True]
+    await held.idle.release()
+    assert (held.tables, held.entries, held.flushes) == (0, KEPT_BYTES, 1)
+    assert not any(held.looks(2 * QUIET_LOOKS))
+
+
+def test_nothing_is_given_back_under_a_load_or_for_little() -> None:
+    held = Held()
+    held.tables = WORTH_BYTES // 2
+    assert not any(held.looks(3 * QUIET_LOOKS))
+    for _ in range(4 * QUIET_LOOKS):
+        held.tables += 2 * QUIET_BYTES
+        assert held.looks(1) == [False]
+
+
+async def test_a_broken_disk_is_reported() -> None:
+    held = Held()
+    held.error = StorageError("a flush failed")
+    await held.idle.release()
+    assert held.failures == [held.error]
+
+
+THREADS = """
+import threading
+from raftmq.node.replica.idle_memory import trim_allocator, use_one_arena
+from raftmq.node.replica.resources import resident_bytes
+
+def work():
+    together.wait()
+    blocks = [bytearray(b"x") * 50_000 for _ in range(100)]
+    together.wait()
+
+use_one_arena()
+bytearray(8_000_000)  # a large block that is freed makes glibc keep more from then on, as in a node
+together, before = threading.Barrier(4), resident_bytes()
+threads = [threading.Thread(target=work) for _ in range(4)]
+[thread.start() for thread in threads], [thread.join() for thread in threads]
+trim_allocator()
+print(resident_bytes() - before)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="other allocators cannot be asked")
+def test_what_threads_have_freed_is_given_back_too() -> None:
+    assert int(subprocess.check_output([sys.executable, "-c", THREADS])) < 4_000_000

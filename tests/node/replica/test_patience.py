@@ -1,0 +1,164 @@
+"""How long a node waits for others: as long as they, and it itself, have been late."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+
+from raftmq.common.ids import BootCount, NodeId, ReplicaId, StoreId, Tick
+from raftmq.core.raft.config import RaftConfig
+from raftmq.node.interfaces import NodeHeartbeat, PeerInfo
+from raftmq.node.replica.liveness.election_timeout import AHEAD, CEILING, Lateness, Patience
+from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
+from tests.node.replica.world import World
+
+LEAST, INTERVAL = 1000, 100
+NODES = [NodeId(number) for number in (2, 3)]
+SLOW, QUICK = (ReplicaId(node, StoreId(node)) for node in NODES)
+
+
+class Node:
+    """Node 1, with heartbeats that are sent as late as a test says."""
+
+    def __init__(self) -> None:
+        self.heartbeats = NodeHeartbeats(lambda _: None)
+        self.heartbeats.set_peers(NODES)
+        self.patience = Patience(RaftConfig(LEAST, INTERVAL), self.heartbeats)
+        self.now = Tick(5_000)
+        assert self.patience.beats(self.now)
+
+    def beat(self, *late: int) -> None:
+        for one in late:
+            self.now = Tick(self.now + INTERVAL + one)
+            assert self.patience.beats(self.now)
+
+    def hear(self, one: ReplicaId, lateness: int) -> None:
+        peer = PeerInfo(one.node, one.store, BootCount(1))
+        self.heartbeats.heard(peer, self.now)
+        self.heartbeats.on_heartbeat(peer, NodeHeartbeat(1, 0, None, lateness_ms=lateness))
+
+
+def test_a_quiet_node_waits_as_long_as_it_is_configured() -> None:
+    node = Node()
+    for _ in range(100):
+        node.hear(SLOW, 3)
+        node.hear(QUICK, 5)
+        node.beat(0, 2, 30, 1)
+    assert {node.patience.with_leader(one) for one in (SLOW, QUICK, None)} == {LEAST}
+
+
+def test_who_was_late_once_is_patient_at_once_and_for_some_time() -> None:
+    node = Node()
+    node.beat(2_000)
+    first = node.patience.with_leader(None)
+    assert first > 2_000
+    node.beat(*[0] * 50)
+    assert LEAST < node.patience.with_leader(None) < first, "five seconds later it is still careful"
+    node.beat(*[0] * 1_000)
+    assert node.patience.with_leader(None) == LEAST
+
+
+def test_a_late_node_is_waited_for_and_the_others_are_not() -> None:
+    node = Node()
+    node.hear(SLOW, 3_000)
+    node.hear(QUICK, 0)
+    node.beat(0)
+    assert node.patience.with_leader(SLOW) == 3_000 + LEAST // 2
+    assert node.patience.with_leader(QUICK) == LEAST
+    assert node.patience.with_leader(None) == LEAST, "the quick one and this one are a majority"
+    assert node.patience.shortest == LEAST
+
+
+def test_nobody_is_waited_for_longer_than_the_ceiling() -> None:
+    node = Node()
+    node.hear(SLOW, 2**31)
+    node.beat(*[10**6] * 10)
+    assert node.patience.with_leader(SLOW) == node.patience.with_leader(None) == CEILING * LEAST
+    node.beat(*[0] * 1_000)
+    assert node.patience.with_leader(None) == LEAST, "a machine that was suspended for long forgets it as soon"
+
+
+def test_a_node_that_is_gone_makes_nobody_patient_with_the_rest() -> None:
+    node = Node()
+    node.hear(SLOW, 3_000)
+    node.hear(QUICK, 9_000)
+    node.beat(0)
+    assert node.patience.with_leader(None) == 3_000 + LEAST // 2
+    node.beat(*[0] * (CEILING * LEAST // INTERVAL + 1))
+    assert node.patience.with_leader(None) == LEAST
+
+
+def test_whose_answers_come_late_is_waited_for_though_every_loop_is_on_time() -> None:
+    node = Node()
+    node.beat(0)
+    node.patience.asked(SLOW.node, 1, node.now)
+    node.patience.answered(SLOW.node, 1, Tick(node.now + INTERVAL + 2_000))
+    node.beat(0)
+    assert node.patience.with_leader(SLOW) > 2_000
+    assert node.patience.with_leader(QUICK) == LEAST
+
+
+def test_what_a_broken_link_lost_is_no_late_answer() -> None:
+    node = Node()
+    node.beat(0)
+    node.patience.asked(SLOW.node, 1, node.now)
+    node.patience.connected(SLOW.node)
+    node.patience.answered(SLOW.node, 2, Tick(node.now + 5_000))
+    node.beat(0)
+    assert node.patience.with_leader(SLOW) == LEAST
+
+
+def test_who_reads_more_slowly_than_heartbeats_come_gets_fewer() -> None:
+    node = Node()
+    sent: list[tuple[int, Tick]] = []
+
+    def beat() -> None:
+        node.beat(0)
+        if node.patience.may_beat(SLOW.node, node.now):
+            sent.append((len(sent) + 1, node.now))
+            node.patience.asked(SLOW.node, *sent[-1])
+
+    for _ in range(50):
+        beat()
+    silent = [later - at for (_, at), (_, later) in pairwise(sent[AHEAD - 1 :])]
+    assert set(silent) == {LEAST // 2}, "two in each election timeout, whatever it says"
+    node.patience.answered(SLOW.node, len(sent), node.now)
+    before = len(sent)
+    for _ in range(AHEAD):
+        beat()
+    assert len(sent) == before + AHEAD
+
+
+def test_the_start_of_a_process_is_no_lateness() -> None:
+    heartbeats = NodeHeartbeats(lambda _: None)
+    assert Patience(RaftConfig(LEAST, INTERVAL), heartbeats).beats(Tick(10**9))
+    assert heartbeats.lateness == 0
+
+
+@pytest.mark.parametrize("late", [200, 1_000, 3_000])
+def test_steady_lateness_is_expected_as_it_is(late: int) -> None:
+    lateness = Lateness(10_000)
+    for _ in range(2_000):
+        lateness.note(late)
+    assert late <= lateness.expected < late * 1.1
+
+
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_leaderships_last_while_all_nodes_run_late(seed: int) -> None:
+    """Each stands still for longer than a configured election timeout, again and again, and for a long time."""
+    world = World(seed=seed).create_group()
+    leader = world.elect()
+    world.run(2_000)
+    world.stalls = (300, 2_500)
+    world.run(30_000)  # they find out
+    term = world.group(world.elect()).node.term
+    world.run(200_000)
+    assert world.group(leader).node.term <= term + 1, "before, there was an election every few seconds"
+    world.stalls = None
+    world.run(60_000)
+    last = world.elect()
+    world.crash(last)
+    died = world.time.now
+    world.elect()
+    assert world.time.now - died < 2 * LEAST + 500, "in quiet times a silent leader is replaced as soon as ever"

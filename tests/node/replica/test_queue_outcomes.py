@@ -1,0 +1,151 @@
+"""What callers of queues are told where several ops, or several attempts, have had a part in it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftmq.common.ids import LeaseId
+from raftmq.core.metadata.queue_groups import QueueGroupRecord
+from raftmq.core.partition.queues.commands import Extend, Extended, QueueAnswer, QueueOp, SettleKind, Status
+from raftmq.core.partition.queues.group import RecordState
+from raftmq.core.partition.queues.settings import AtEnd
+from raftmq.core.partition.queues.settings import QueueSettings as Rules
+from raftmq.errors import LeadershipLost, NotLeader, Outcome, Overloaded, RaftmqError
+from raftmq.node.replica.queues import peek
+from raftmq.node.replica.queues.group_leader import QueueGroupLeader
+from raftmq.node.replica.queues.peek import ParkedFilter, RedriveCount, RedriveRequest, describe, offsets_in
+from raftmq.node.replica.queues.requests import DeliveryToken, ExtendRequest, SettleRequest
+from raftmq.settings import QueueSettings
+from tests.clock import LoopClock
+from tests.core.partition.queues.build import Partition
+from tests.node.replica.test_handing_over import drive, host_of
+from tests.node.replica.test_verdicts_with_batch import GROUP, SECRET, leased
+from tests.node.replica.world import GROUP as PARTITION
+from tests.node.replica.world import World
+
+RECORD = QueueGroupRecord(int(GROUP), 1, "workers", QueueSettings())
+LIMIT_MS = 60_000
+
+
+def group_of(world: World) -> QueueGroupLeader:
+    return host_of(world).leader(PARTITION).group(RECORD)
+
+
+def park_all(group: QueueGroupLeader) -> asyncio.Task[list[Status]]:
+    tokens = [DeliveryToken(1, at, SECRET) for at in range(20)]
+    return asyncio.create_task(group.settle(SettleRequest(tokens, SettleKind.PARK, LIMIT_MS)))
+
+
+def redrive(group: QueueGroupLeader) -> asyncio.Task[RedriveCount]:
+    return asyncio.create_task(group.redrive(RedriveRequest(ParkedFilter(), 20, LIMIT_MS)))
+
+
+@pytest.mark.parametrize(
+    ("refusal", "expected"), [(NotLeader("gone"), LeadershipLost), (Overloaded("full", retry_after_ms=7), Overloaded)]
+)
+async def test_part_of_a_call_that_was_done_is_not_told_as_nothing(
+    refusal: RaftmqError, expected: type[RaftmqError]
+) -> None:
+    group = group_of(leased())
+    answers: list[QueueAnswer | RaftmqError] = [Extended(1), refusal]
+
+    async def ask(op: QueueOp, enlistment: object = None) -> QueueAnswer:
+        assert isinstance(op, Extend)
+        answer = answers.pop(0)
+        if isinstance(answer, RaftmqError):
+            raise answer
+        return answer
+
+    group.leader.execute = ask  # type: ignore[method-assign]
+    claims = [DeliveryToken(1, 0, SECRET), DeliveryToken(2, 1, SECRET)]
+    with pytest.raises(expected) as caught:
+        await group.extend(ExtendRequest(claims, 1_000, LIMIT_MS))
+    assert caught.value.outcome is Outcome.UNKNOWN
+    answers += [refusal, refusal]
+    with pytest.raises(type(refusal)) as caught:
+        await group.extend(ExtendRequest(claims, 1_000, LIMIT_MS))
+    assert caught.value.outcome is Outcome.NOT_APPLIED
+
+
+async def test_a_redrive_that_ends_early_tells_how_far_it_came(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Told that nothing had happened, whoever handed the call on had as many redriven once more."""
+    monkeypatch.setattr(peek, "REDRIVE_STEP", 5)
+    monkeypatch.setattr(peek, "SCAN_STEP", 3)
+    world = leased(records=20)
+    group = group_of(world)
+    await drive(world, park_all(group))
+    asked, real = 0, group.leader.execute
+
+    async def ask(op: QueueOp, enlistment: object = None) -> QueueAnswer:
+        nonlocal asked
+        asked += 1
+        if asked > 2:
+            raise NotLeader("gone")
+        return await real(op)
+
+    group.leader.execute = ask  # type: ignore[method-assign]
+    task = redrive(group)
+    await drive(world, task)
+    count = task.result()
+    assert (asked, count.matched, count.redriven) == (3, 20, 10)
+    with pytest.raises(NotLeader):
+        await redrive(group)
+
+
+async def test_a_redrive_begins_nothing_in_its_last_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """What was not committed in time ended the call with an unknown outcome, though most had been redriven."""
+    monkeypatch.setattr(peek, "REDRIVE_STEP", 5)
+    world = leased(records=20)
+    group = group_of(world)
+    await drive(world, park_all(group))
+    clock = LoopClock()
+    real, late = group.leader.execute, clock.at_call(2, LIMIT_MS / 1000 - 1)
+
+    async def ask(op: QueueOp, enlistment: object = None) -> QueueAnswer:
+        answer = await real(op)
+        late()
+        return answer
+
+    group.leader.execute = ask  # type: ignore[method-assign]
+    task = redrive(group)
+    await drive(world, task)
+    assert (task.result().matched, task.result().redriven) == (20, 10)
+
+
+async def test_who_acknowledges_once_more_is_told_once_more_that_the_work_was_done_before() -> None:
+    world = leased(records=2)
+    group = group_of(world)
+    expected = [[Status.OK], [Status.ALREADY_PROCESSED], [Status.ALREADY_PROCESSED], [Status.DUPLICATE]]
+    for offset, status in zip((0, 1, 1, 0), expected, strict=True):
+        tokens = [DeliveryToken(1, offset, SECRET)]
+        request = SettleRequest(tokens, SettleKind.ACK, LIMIT_MS, processed_keys=(b"order-7",))
+        acking = asyncio.create_task(group.settle(request))
+        await drive(world, acking)
+        assert acking.result() == status
+
+
+@pytest.mark.parametrize(("end", "status"), [(AtEnd.PARK, Status.PARKED), (AtEnd.DROP, Status.DROPPED)])
+async def test_who_retries_once_more_is_told_once_more_that_it_was_once_too_often(end: AtEnd, status: Status) -> None:
+    """The answer was lost, and the worker believed that the message would come again."""
+    world = leased(2, Rules(lease_ms=500, attempts_max=1, at_end=end))
+    group = group_of(world)
+    for _ in range(2):
+        request = SettleRequest([DeliveryToken(1, 0, SECRET)], SettleKind.RETRY, LIMIT_MS)
+        retrying = asyncio.create_task(group.settle(request))
+        await drive(world, retrying)
+        assert retrying.result() == [status]
+
+
+def test_each_message_is_told_with_the_lease_that_has_it() -> None:
+    partition = Partition(Rules(), 6)
+    for worker, count in (("a", 2), ("b", 1), ("c", 3)):
+        partition.grant(count, worker=worker, lease_ms=1_000)
+    partition.ack(LeaseId(3), 4)
+    found = offsets_in(partition.group, RecordState.LEASED, 1, 10)
+    peeked = describe(partition.group, RecordState.LEASED, found, (400, 0))
+    assert [(one.offset, one.worker, one.attempts) for one in peeked] == [
+        (1, "a", 1), (2, "b", 1), (3, "c", 1), (5, "c", 1)
+    ]  # fmt: skip
+    assert {one.remaining_ms for one in peeked} == {600}

@@ -1,0 +1,115 @@
+"""Records that are hard to read, or cannot be read: what queues make of them; on simulated nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftmq.common.ids import Offset, QueueId
+from raftmq.core.partition.queues.group import RecordState
+from raftmq.core.records.batch import check_batch, make_batch
+from raftmq.errors import OffsetOutOfRange
+from raftmq.node.replica.leader.append import Acks
+from raftmq.node.replica.queues.peek import PEEK_BYTES, Peeked
+from raftmq.node.replica.queues.records import DecodedBatch, Records
+from raftmq.node.replica.queues.requests import ReceiveRequest, SettleKind
+from raftmq.testing.sim.invariants import log
+from raftmq.v1 import types_pb2
+from tests.node.controller.nodes import formed
+from tests.node.replica import appends
+from tests.node.replica.queue_calls import ask, peek, settle, tokens_of, unrouted
+from tests.node.replica.test_queue_holding import GROUP, Queue
+from tests.node.replica.test_queue_records import compressed, garbage
+
+MIB = 1024 * 1024
+LARGE = 12
+"""Records of 1 MiB: more than are kept in memory."""
+
+
+@pytest.fixture
+def queue() -> Iterator[Queue]:
+    with formed(Queue()) as cluster:
+        cluster.form(retention_bytes=0)
+        for number in cluster.nodes:
+            cluster.assembly(number).queues._cache.size_max = 8 * MIB
+        yield cluster
+
+
+def append(queue: Queue, batch: types_pb2.RecordBatch) -> None:
+    checked = check_batch(batch, max_batch_bytes=MIB)
+    queue.do(queue.lead, appends.append(queue.assembly(queue.lead).host, GROUP, checked, Acks.ALL, 2, 5_000))
+
+
+def take(queue: Queue, kind: SettleKind, messages: int) -> list[int]:
+    """Settle what is received at once; returns its offsets."""
+    queues = queue.assembly(queue.lead).queues
+    request = ReceiveRequest("w", messages, 256 * MIB, 30_000, 5_000)
+    received = queue.do(queue.lead, ask(queues, queue.known, lambda group: group.receive(request)))
+    claims = tokens_of(received)
+    queue.do(queue.lead, settle(queues, queue.known, claims, kind))
+    return [delivery.offset for delivery in received.deliveries]
+
+
+def test_a_group_gets_through_a_compressed_backlog(queue: Queue) -> None:
+    batches = [compressed(LARGE), make_batch([types_pb2.Record(value=b"small")]), compressed(2), compressed(LARGE)]
+    for batch in batches:
+        append(queue, batch)
+    count = sum(batch.header.count for batch in batches)
+    taken: list[int] = []
+    for _ in range(count):
+        taken += take(queue, SettleKind.ACK, count)
+        if len(taken) == count:
+            break
+    assert sorted(taken) == list(range(count))
+
+
+def test_dead_letters_and_peek_never_show_an_empty_record_for_one_that_cannot_be_read(
+    queue: Queue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The simulation knows of no client that sends garbage, and would blame the log.
+    monkeypatch.setattr(log, "decode_records", lambda header, _payload: [None] * header.count)
+    append(queue, compressed(LARGE))
+    for value in (b"good", b"damaged"):
+        append(queue, make_batch([types_pb2.Record(key=b"ann", value=value)]))
+    append(queue, garbage(2))
+    append(queue, make_batch([types_pb2.Record(value=b"last")]))
+    last = LARGE + 4
+    taken: list[int] = []
+    while last not in taken:
+        taken += take(queue, SettleKind.PARK, 100)
+    queue.until(lambda: len(list(queue.machine.queues.groups[QueueId(queue.known.id)].parked.offsets)) == last + 1)
+    queue.damage({LARGE + 1})
+    queues = queue.assembly(queue.lead).queues
+
+    def letters(offset: int) -> tuple[list[Peeked], Offset | None]:
+        return queue.do(queue.lead, unrouted(queues, queue.known, offset))
+
+    def parked(offset: int) -> tuple[list[Peeked], Offset | None]:
+        return queue.do(queue.lead, peek(queues, queue.known, RecordState.PARKED, offset))
+
+    for page_from in (letters, parked):
+        found: list[Peeked] = []
+        following: int | None = 0
+        while following is not None:
+            page, following = page_from(following)
+            assert sum(one.record.ByteSize() for one in page[1:] if one.record is not None) <= PEEK_BYTES
+            found += page
+        assert [one.offset for one in found] == list(range(last + 1))
+        values = [None if one.record is None else one.record.value for one in found]
+        assert values == [bytes(MIB)] * LARGE + [b"good", None, None, None, b"last"]
+
+
+def test_a_lease_whose_records_are_gone_ends_no_worker(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Between the grant and the reading somebody may seek the group elsewhere, and retention take the records."""
+    append(queue, make_batch([types_pb2.Record(value=b"%d" % number) for number in range(4)]))
+    assert take(queue, SettleKind.ACK, 1) == [0]
+    at = Records.at
+
+    async def trimmed(records: Records, offset: Offset) -> DecodedBatch | None:
+        if offset < 3:
+            raise OffsetOutOfRange("the log begins at offset 3")
+        return await at(records, offset)
+
+    monkeypatch.setattr(Records, "at", trimmed)
+    assert take(queue, SettleKind.ACK, 3) == [3]

@@ -1,0 +1,36 @@
+"""An election is told from a lost quorum, and for want of whom it is lost."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.common.ids import NodeId
+from raftmq.node.replica.membership import SILENT_AFTER_MS, missing, no_leader
+
+THREE = [NodeId(1), NodeId(2), NodeId(3)]
+
+
+@pytest.mark.parametrize(
+    ("voters", "away", "expected"),
+    [
+        (THREE, [], []),
+        (THREE, [2], []),
+        (THREE, [2, 3], [2, 3]),
+        (THREE[:2], [1], [1]),
+        ([], [], []),
+        (THREE, [4, 5], []),
+    ],
+)
+def test_a_quorum_is_missing_where_no_majority_is_left(
+    voters: list[NodeId], away: list[int], expected: list[int]
+) -> None:
+    assert missing(voters, away.__contains__) == expected
+
+
+def test_callers_are_told_which_of_both_it_is() -> None:
+    silence = {1: 0, 2: SILENT_AFTER_MS, 3: 10}
+    assert "election" in no_leader("orders/0", THREE, silence.__getitem__).message
+    silence[3] = SILENT_AFTER_MS
+    lost = no_leader("orders/0", THREE, silence.__getitem__).message
+    assert lost.startswith("orders/0 has lost its quorum: of its replicas on nodes 1, 2, 3 those on 2, 3 do not answer")
+    assert "election" not in lost

@@ -1,0 +1,97 @@
+"""Acknowledgements in transactions on their way into the log: what a leader lets pass while they are in flight is what
+every replica takes. Else the partition would stop."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftmq.common.ids import LeaseId, NodeId, ProducerId
+from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.core.partition.queues.commands import QueueAnswer, Reserve, Settled, Status
+from raftmq.core.partition.queues.settings import QueueSettings
+from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError
+from raftmq.node.replica.leader.partition_leader import PartitionLeader
+from raftmq.node.replica.leader.transactions import Enlistment, TransactionEnd
+from raftmq.node.replica.queues.local_queues import LocalQueues
+from raftmq.node.replica.queues.queue_leader import QueueLeader
+from raftmq.node.replica.queues.settings import SettingsContext
+from tests.node.replica.test_verdicts_with_batch import GROUP, SECRET, depths, leased
+from tests.node.replica.world import GROUP as PARTITION
+
+SHOP = ProducerId(7)
+
+
+class Setting:
+    """Three messages are leased; the coordinator of the transaction knows of the partition."""
+
+    def __init__(self) -> None:
+        self.world = leased(3, QueueSettings(lease_ms=100_000))
+        self.world.run(1_000)  # the others apply it, too
+        self.number = self.world.elect()
+        log: Any = SimpleNamespace(replicas=self.world.nodes[NodeId(self.number)].replicas)
+        queues = LocalQueues(log, self.world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
+        self.queues: QueueLeader = queues.leader(PARTITION)
+        self.leader: PartitionLeader = self.world.leadership(self.number)
+
+    async def reserve(
+        self, offset: int, epoch: int, enlistment: Enlistment | None = None
+    ) -> list[QueueAnswer | RaftmqError]:
+        """The list gets the answer."""
+        answers: list[QueueAnswer | RaftmqError] = []
+        op = Reserve(GROUP, LeaseId(1), SECRET, (offset,), SHOP, epoch)
+        self.queues.submit(op, answers.append, enlistment)
+        await asyncio.sleep(0)
+        return answers
+
+    def end(self, epoch: int) -> list[Any]:
+        """Of the transaction; its producer is in `epoch` from then on."""
+        time, answers = self.world.time, list[Any]()
+        end = TransactionEnd(SHOP, epoch, commit=True, coordinator=1)
+        assert self.leader.end_transaction(end, time.tick(), time.wall_ms(), time.tick() + 5_000, answers.append)  # type: ignore[arg-type]
+        return answers
+
+    def expect_well(self, closed: int, leased: int) -> None:
+        assert self.world.run(5_000, lambda: depths(self.world) == [(closed, leased)] * 3)
+        assert all(self.world.group(number).halted is None for number in (1, 2, 3))
+
+
+async def test_what_its_producer_sends_meanwhile_is_judged_as_if_it_were_applied() -> None:
+    setting = Setting()
+    answers = await setting.reserve(0, 5, setting.leader.enlistments.begin(SHOP))
+    assert not answers, "in flight"
+    with pytest.raises(FencedProducer):
+        setting.world.produce(setting.number, b"late", producer=(SHOP, 4, 0))
+    with pytest.raises(InvalidArgument, match="transaction open"):
+        setting.world.produce(setting.number, b"beside it", producer=(SHOP, 5, 0))
+    assert await setting.reserve(1, 5) == [], "the transaction is open: nobody need be asked once more"
+    setting.end(6)
+    setting.expect_well(closed=2, leased=1)
+    assert answers == [Settled((Status.OK,))]
+    late = await setting.reserve(2, 5)
+    assert list(map(type, late)) == [FencedProducer]
+
+
+async def test_nothing_is_reserved_that_the_coordinator_may_not_know_of() -> None:
+    setting = Setting()
+    enlistment = setting.leader.enlistments.begin(SHOP)
+    setting.leader.enlistments.void(SHOP)
+    for given in (None, enlistment):
+        assert list(map(type, await setting.reserve(0, 5, given))) == [NotReady]
+    setting.expect_well(closed=0, leased=3)
+
+
+async def test_an_entry_that_loses_one_op_answers_the_others() -> None:
+    setting = Setting()
+    enlistment = setting.leader.enlistments.begin(SHOP)
+    first = asyncio.create_task(setting.reserve(0, 5, enlistment))
+    second = asyncio.create_task(setting.reserve(1, 5))
+    third = asyncio.create_task(setting.reserve(2, 5, enlistment))
+    answers = [await each for each in (first, second, third)]
+    assert setting.world.run(5_000, lambda: all(answers))
+    setting.expect_well(closed=0, leased=3)
+    assert answers[0] == answers[2] == [Settled((Status.OK,))]
+    assert list(map(type, answers[1])) == [NotReady]

@@ -1,0 +1,71 @@
+"""The end of a log, and what is put onto it."""
+
+import pytest
+
+from raftmq.common.ids import LogIndex, NodeId, ReplicaId, StoreId, Term, Tick
+from raftmq.core.raft.types import Entry, EntryKind, Membership
+from raftmq.core.records.entry import CorruptEntry, chain_follows
+from raftmq.node.interfaces import Anchor
+from raftmq.node.replica.log import LogEnd, Proposal
+from tests.node.storage.build import sealed
+
+VOTERS = Membership(frozenset({ReplicaId(NodeId(1), StoreId(11))}))
+
+
+def leading() -> LogEnd:
+    end = LogEnd(Anchor(), None)
+    end.start_term(Tick(100), 1_000)
+    return end
+
+
+def entry(index: int, kind: EntryKind, payload: object = None) -> Entry:
+    membership = VOTERS if kind is EntryKind.MEMBERSHIP else None
+    return Entry(LogIndex(index), Term(1), kind, payload, membership=membership)
+
+
+def test_what_the_core_makes_itself_never_gets_a_later_stamp_than_the_drafts_behind_it() -> None:
+    end = leading()
+    first = Proposal(1, 1, b"", b"a", stamp=end.stamp(Tick(110), 1_010))
+    second = Proposal(1, 1, b"", b"b", stamp=end.stamp(Tick(120), 1_020))
+    sealed = [
+        end.seal(entry(1, EntryKind.NOOP)),
+        end.seal(entry(2, EntryKind.MEMBERSHIP)),
+        end.seal(entry(3, EntryKind.DATA, first)),
+        end.seal(entry(4, EntryKind.MEMBERSHIP)),
+        end.seal(entry(5, EntryKind.DATA, second)),
+    ]
+    stamps = [(each.log_tick, each.wall_ms) for each in sealed]
+    assert stamps == sorted(stamps) == [(0, 0), (0, 0), (10, 1_010), (10, 1_010), (20, 1_020)]
+
+
+def test_the_first_entry_of_a_term_that_ended_before_it_was_written_is_sealed_without_a_clock() -> None:
+    """Elected and deposed in one pass: nobody noticed a leadership, and the entry is in the log all the same."""
+    sealed = LogEnd(Anchor(), None).seal(entry(1, EntryKind.NOOP))
+    assert (sealed.base_offset, sealed.log_tick, sealed.wall_ms) == (0, 0, 0)
+
+
+def test_offsets_count_records_and_the_chain_goes_on() -> None:
+    end = leading()
+    stamp = end.stamp(Tick(100), 1_000)
+    noop = end.seal(entry(1, EntryKind.NOOP))
+    data = end.seal(entry(2, EntryKind.DATA, Proposal(1, 3, b"h", b"abc", stamp=stamp)))
+    assert (noop.base_offset, data.base_offset, end.offset) == (0, 0, 3)
+    assert chain_follows(noop.chain, data)
+    assert end.chain == data.chain
+
+
+def test_an_entry_of_a_leader_must_continue_this_log() -> None:
+    end = LogEnd(Anchor(), None)
+    stranger = sealed(previous_chain=b"elsewher", kind=EntryKind.NOOP, count=0)
+    with pytest.raises(CorruptEntry, match="does not continue"):
+        end.seal(entry(1, EntryKind.NOOP, stranger))
+
+
+def test_truncation_goes_back_to_what_is_left() -> None:
+    end = leading()
+    kept = end.seal(entry(1, EntryKind.DATA, Proposal(1, 2, b"", b"a", stamp=end.stamp(Tick(100), 1_000))))
+    end.seal(entry(2, EntryKind.DATA, Proposal(1, 5, b"", b"b", stamp=end.stamp(Tick(101), 1_001))))
+    end.truncate(kept)
+    assert (end.offset, end.chain) == (2, kept.chain)
+    end.truncate(None)
+    assert end.offset == 0

@@ -1,0 +1,50 @@
+"""Scans over long runs of deleted rows return every live row, in steps of bounded length."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from raftmq.core.records.base import KEY, RECORD, record_key
+from raftmq.node.storage import bounded_scan
+from raftmq.node.storage.database import Cursor
+from raftmq.node.storage.rocks import RocksStore
+from tests.node.storage.build import GENERATION, held
+
+SKIPS_MAX = 16
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_every_live_row_is_found_between_runs_of_deleted_rows(
+    store: RocksStore, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(bounded_scan, "SKIPS_MAX", SKIPS_MAX)
+    rng, offset = random.Random(seed), 0
+    live, deleted = [], []
+    for _ in range(12):
+        offset += rng.choice((0, 1, 100, 2**40))
+        for keys, count in ((deleted, rng.choice((1, 7, 300))), (live, rng.choice((0, 1, 20)))):
+            keys += [record_key(at) for at in range(offset, offset + count)]
+            offset += count
+    for keys in (live, deleted):  # These keys differ only after the prefix on which windows are measured.
+        keys += [KEY + bytes(8) + rng.randbytes(8) for _ in range(50)]
+    store.write([held(*((key, key) for key in live + deleted))])
+    store.write([held(*((key, None) for key in deleted))])
+    for begin, end in ((b"", b"\xff"), (RECORD, KEY), sorted(rng.sample(live + deleted, 2))):
+        assert list(store.held(GENERATION, begin, end)) == [(key, key) for key in sorted(live) if begin <= key < end]
+
+
+def test_no_step_passes_a_long_run_of_deleted_rows(store: RocksStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    count = 5 * bounded_scan.SKIPS_MAX
+    store.write([held(*((record_key(at), b"old") for at in range(count)))])
+    store.write([held(*((record_key(at), None) for at in range(count)), (record_key(count), b"new"))])
+    step, steps = Cursor.next, []
+
+    def counted(cursor: Cursor) -> tuple[bytes, bytes] | None:
+        steps.append(cursor)
+        return step(cursor)
+
+    monkeypatch.setattr(Cursor, "next", counted)
+    assert next(store.held(GENERATION, RECORD, KEY)) == (record_key(count), b"new")
+    assert 5 <= len(steps) <= 40

@@ -1,0 +1,111 @@
+"""What was removed gives its room back when it is asked for, not only when later writes happen to."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import LogIndex
+from raftmq.node.interfaces import StorageError
+from raftmq.node.storage.rocks import RocksStore
+from tests.node.storage.build import EVERYTHING, GENERATION, GROUP, NODE, LogBuilder, drop, put, put_row
+from tests.node.storage.test_verify import flip
+
+ENTRIES = 40
+SIZE = 100_000
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[RocksStore]:
+    """Two replicas whose payloads lie in the same files."""
+    rng = Random(1)
+    store = RocksStore(tmp_path / "data", node=NODE)
+    for number in range(2):
+        log = LogBuilder()
+        for _ in range(ENTRIES):
+            log.data(payload=rng.randbytes(SIZE))
+        store.write([put_row(GROUP + number, GENERATION + number), put(log.entries, GENERATION + number)])
+    store.sync()
+    store.reclaim(0)
+    try:
+        yield store
+    finally:
+        store.close()
+
+
+def blobs(tmp_path: Path) -> int:
+    return sum(path.stat().st_size for path in tmp_path.rglob("*.blob"))
+
+
+def test_what_lies_between_live_values_comes_back_where_copying_them_can_be_afforded(
+    store: RocksStore, tmp_path: Path
+) -> None:
+    whole = blobs(tmp_path)
+    assert whole > 2 * ENTRIES * SIZE
+    store.write([drop(GROUP + 1, GENERATION + 1)])
+    store.sync()
+    store.reclaim(0)
+    assert blobs(tmp_path) == whole, "nothing could be spared"
+    store.reclaim(whole)
+    assert blobs(tmp_path) < whole // 2 + SIZE
+    kept = store.read_entries(GENERATION, LogIndex(1), LogIndex(ENTRIES), EVERYTHING)
+    assert len(kept) == ENTRIES
+
+
+def test_files_without_a_live_value_go_at_no_cost(store: RocksStore, tmp_path: Path) -> None:
+    store.write([drop(GROUP + number, GENERATION + number) for number in range(2)])
+    store.sync()
+    store.reclaim(0)
+    assert blobs(tmp_path) == 0
+
+
+def test_a_damaged_table_that_has_to_be_rewritten_ends_the_store_which_says_what_to_do(tmp_path: Path) -> None:
+    """Reads would cost one replica. But RocksDB joins files by itself, at every start anew."""
+    path, log = tmp_path / "data", LogBuilder()
+    for _ in range(2_000):
+        log.data()
+    store = RocksStore(path, node=NODE)
+    store.write([put_row(), put(log.entries)])
+    store.close()
+    table = max((path / "db").glob("*.sst"), key=lambda file: file.stat().st_size)
+    flip(table, table.stat().st_size // 2)
+    store = RocksStore(path, node=NODE)
+    store.write([log.cut(2), put([log.data()])])
+    store.reclaim(0)
+    with pytest.raises(StorageError, match=r"damaged.* empty one, .*repair-node"):
+        store.write([put_row()])
+    store.close()
+
+
+def test_what_is_in_memory_is_written_to_files_and_stays_readable(tmp_path: Path) -> None:
+    log = LogBuilder()
+    for _ in range(ENTRIES):
+        log.data(payload=bytes(SIZE))
+    store = RocksStore(tmp_path / "data", node=NODE)
+    try:
+        store.write([put_row(GROUP, GENERATION), put(log.entries)])
+        assert store.unflushed_bytes > ENTRIES * SIZE
+        store.flush()
+        assert store.unflushed_bytes < SIZE
+        assert store.read_entries(GENERATION, LogIndex(1), LogIndex(ENTRIES), EVERYTHING) == log.entries
+    finally:
+        store.close()
+
+
+def test_what_was_read_is_given_back_as_well_as_what_was_written(tmp_path: Path) -> None:
+    log = LogBuilder()
+    for _ in range(4_000):
+        log.data(payload=bytes(1_000))  # too small for blob files, which have no cache
+    store = RocksStore(tmp_path / "data", node=NODE)
+    try:
+        store.write([put_row(GROUP, GENERATION), put(log.entries)])
+        for _ in range(3):
+            assert store.memory_bytes > 4_000_000
+            store.give_back()
+            assert store.memory_bytes < SIZE
+            assert store.read_entries(GENERATION, LogIndex(1), LogIndex(4_000), EVERYTHING) == log.entries
+    finally:
+        store.close()

@@ -1,0 +1,63 @@
+"""``raftmq verify`` checks the stored metadata, and older releases are kept away from a truncated metadata log."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftmq.common.ids import CONTROLLER_GROUP, Generation, LogIndex, Offset, Term
+from raftmq.core.metadata.machine import MetadataMachine
+from raftmq.core.metadata.rows import Table
+from raftmq.core.raft.types import EntryKind, HardState
+from raftmq.core.records.entry import CHAIN_START, LogEntry
+from raftmq.internal.v1 import storage_pb2
+from raftmq.node.interfaces import PutEntries, PutReplica, PutState, ReplicaRow, StateKind
+from raftmq.node.replica.rows import trimmed_row
+from raftmq.node.storage import rows
+from raftmq.node.storage.verify import verify
+from tests.core.metadata.test_metadata_machine import entry
+from tests.core.metadata.test_rows import HISTORY
+from tests.node.storage.test_verify import errors, write
+from tests.node.storage.whole_disk import MEMBERS
+
+GENERATION = Generation(1)
+ROW = ReplicaRow(CONTROLLER_GROUP, GENERATION, HardState(Term(4)), ((LogIndex(0), MEMBERS),), LogIndex(len(HISTORY)))
+
+
+def make_disk(path: Path, *, is_truncated: bool) -> list[bytes]:
+    """Write a metadata log, and rows that are three entries behind its end. Returns the keys of the rows."""
+    log: list[LogEntry] = []
+    for index, event in enumerate(HISTORY, 1):
+        log.append(entry(index, EntryKind.COMMAND, [event], previous_chain=log[-1].chain if log else CHAIN_START))
+    machine = MetadataMachine()
+    for applied in log[:-3]:
+        machine.apply(applied)
+    stored = machine.take_rows()
+    write(path, PutReplica(ROW), PutEntries(GENERATION, tuple(log)), *(PutState(GENERATION, *row) for row in stored))
+    if is_truncated:
+        write(path, *trimmed_row(ROW, log[20], Offset(0))[1])
+    return [key for _, key, _ in stored]
+
+
+@pytest.mark.parametrize(
+    ("is_truncated", "lost", "problem"),
+    [
+        (False, Table.QUOTA.key(""), "derived state is not what a replay gives"),
+        (True, Table.TOPIC.key(1), "derived state cannot be read"),
+        (True, b"", "there is no derived state, and the log begins at entry 22"),
+    ],
+)
+def test_lost_rows_of_the_metadata_are_found(tmp_path: Path, is_truncated: bool, lost: bytes, problem: str) -> None:
+    path = tmp_path / "data"
+    keys = make_disk(path, is_truncated=is_truncated)
+    assert errors(verify(path)) == []
+    write(path, *(PutState(GENERATION, StateKind.METADATA, key, None) for key in keys if key.startswith(lost)))
+    assert any(problem in error for error in errors(verify(path)))
+
+
+def test_only_a_truncated_metadata_log_has_a_format_that_older_releases_refuse() -> None:
+    truncated, _ = trimmed_row(ROW, entry(5, EntryKind.NOOP), Offset(0))
+    formats = [storage_pb2.ReplicaRow.FromString(rows.encode_replica(row)).format for row in (ROW, truncated)]
+    assert formats == [1, 2]
+    assert rows.decode_replica(rows.encode_replica(truncated)) == truncated

@@ -1,0 +1,166 @@
+"""What goes in comes out; the pieces of a frame may be joined."""
+
+from __future__ import annotations
+
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftmq.common.ids import GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
+from raftmq.core.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    Heartbeat,
+    HeartbeatReply,
+    InstallSnapshot,
+    Message,
+    RequestVote,
+    TimeoutNow,
+    VoteReply,
+)
+from raftmq.core.raft.types import Entry, EntryKind, Membership, SnapshotMeta
+from raftmq.core.records.membership import encode_membership
+from raftmq.node.interfaces import DiskLevel, Frame, GroupMessage, LeaderNotice, LedSet, NodeHeartbeat, NodeHeartbeatAck
+from raftmq.node.transport.codec import TERM_MAX, Decoded, Lane, decode_frame, encode_frame, parse_frame
+from tests.node.storage.build import sealed
+
+ME = ReplicaId(NodeId(2), StoreId(2_000))
+PEER = ReplicaId(NodeId(1), StoreId(1_000))
+
+terms = st.integers(0, TERM_MAX).map(Term)
+indexes = st.integers(0, 2**63 - 1).map(LogIndex)
+groups = st.integers(0, 2**63 - 1).map(GroupId)
+counters = st.integers(0, 2**63 - 1)
+nodes = st.integers(1, 2**31 - 1).map(NodeId)
+replicas = st.builds(ReplicaId, nodes, st.integers(1, 2**63 - 1).map(StoreId))
+address = (st.just(PEER), st.just(ME))
+
+
+@st.composite
+def memberships(draw: st.DrawFn) -> Membership:
+    members = draw(st.lists(replicas, min_size=1, max_size=7, unique=True))
+    voters = draw(st.integers(1, len(members)))
+    outgoing = draw(st.sets(st.sampled_from(members[:voters])))
+    return Membership(frozenset(members[:voters]), frozenset(outgoing), frozenset(members[voters:]))
+
+
+@st.composite
+def appends(draw: st.DrawFn) -> AppendEntries:
+    previous = draw(st.integers(0, 2**62))
+    rising = sorted(draw(st.lists(st.integers(0, TERM_MAX), min_size=2, max_size=6)))
+    entries = []
+    for position, term in enumerate(rising[1:-1], 1):
+        kind = draw(st.sampled_from(EntryKind))
+        membership = draw(memberships()) if kind is EntryKind.MEMBERSHIP else None
+        inline = draw(st.binary(max_size=20)) if membership is None else encode_membership(membership)
+        entry = sealed(
+            index=previous + position, term=term, kind=kind, base_offset=7, log_tick=3, wall_ms=4, inline=inline,
+            payload=draw(st.binary(max_size=50)),
+        )  # fmt: skip
+        entries.append(Entry(entry.index, entry.term, kind, entry, entry.size, membership))
+    before = LogIndex(previous), Term(rising[0])
+    return AppendEntries(PEER, ME, Term(rising[-1]), *before, tuple(entries), draw(indexes), draw(counters))
+
+
+messages: st.SearchStrategy[Message] = st.one_of(
+    appends(),
+    st.builds(RequestVote, *address, terms, indexes, terms, st.booleans(), st.booleans()),
+    st.builds(VoteReply, *address, terms, st.booleans(), st.booleans()),
+    st.builds(AppendReply, *address, terms, indexes, st.booleans(), indexes, terms, st.booleans(), indexes, counters),
+    st.builds(Heartbeat, *address, terms, indexes, counters),
+    st.builds(HeartbeatReply, *address, terms, counters),
+    st.builds(InstallSnapshot, *address, terms, st.builds(SnapshotMeta, indexes, terms, memberships()), counters),
+    st.builds(TimeoutNow, *address, terms),
+)
+term_maps = st.dictionaries(groups, terms, max_size=5)
+
+
+@st.composite
+def heartbeats(draw: st.DrawFn) -> NodeHeartbeat:
+    version = draw(counters)
+    led = LedSet(version, draw(term_maps), draw(counters)) if draw(st.booleans()) else None
+    disk, wall_ms, is_leaving = draw(st.sampled_from(DiskLevel)), draw(st.integers(0, 2**48)), draw(st.booleans())
+    kafka = None if led is None else draw(st.none() | st.tuples(st.text(max_size=9), st.integers(1, 65_535)))
+    return NodeHeartbeat(draw(counters), version, led, disk, wall_ms, is_leaving, draw(counters), 0, kafka)
+
+
+frames = st.builds(
+    Frame,
+    st.none() | heartbeats(),
+    st.none() | st.builds(NodeHeartbeatAck, counters, counters, term_maps, st.booleans()),
+    st.lists(st.builds(GroupMessage, groups, messages), max_size=6).map(tuple),
+    st.lists(st.builds(LeaderNotice, groups, terms, nodes, st.lists(nodes, max_size=5).map(tuple)), max_size=3).map(
+        tuple
+    ),
+)
+
+
+def decoded(data: bytes) -> Decoded:
+    return decode_frame(parse_frame(data), PEER, ME)
+
+
+def in_lane_order(frame: Frame) -> Frame:
+    """The same frame with its appends last."""
+    lanes = sorted(frame.messages, key=lambda item: isinstance(item.message, AppendEntries))
+    return Frame(frame.heartbeat, frame.heartbeat_ack, tuple(lanes), frame.notices)
+
+
+@given(frames)
+@settings(max_examples=150, deadline=None)
+def test_a_frame_survives_the_wire(frame: Frame) -> None:
+    pieces = encode_frame(frame)
+    assert decoded(b"".join(piece.data for piece in pieces)) == Decoded(in_lane_order(frame))
+
+
+@given(frames, frames)
+@settings(max_examples=50, deadline=None)
+def test_equal_frames_have_equal_bytes_and_joined_messages_add_up(first: Frame, second: Frame) -> None:
+    assert encode_frame(first) == encode_frame(first)
+    data = [piece for frame in (first, second) for piece in encode_frame(frame) if piece.lane >= Lane.CONTROL]
+    whole = decoded(b"".join(piece.data for piece in data)).frame
+    parts = [decoded(piece.data).frame for piece in data]
+    assert whole.messages == tuple(message for part in parts for message in part.messages)
+    assert whole.notices == tuple(notice for part in parts for notice in part.notices)
+
+
+def test_an_empty_frame_has_no_pieces() -> None:
+    assert encode_frame(Frame()) == []
+
+
+def test_zeros_are_not_absence() -> None:
+    """Every body and both heartbeats are there with nothing but default values in them."""
+    zero = (PEER, ME, Term(0))
+    frame = Frame(
+        NodeHeartbeat(0, 0, LedSet(0, {})),
+        NodeHeartbeatAck(0, 0, {}),
+        (
+            GroupMessage(GroupId(0), RequestVote(*zero, LogIndex(0), Term(0))),
+            GroupMessage(GroupId(0), VoteReply(*zero, granted=False)),
+            GroupMessage(GroupId(0), AppendReply(*zero, LogIndex(0))),
+            GroupMessage(GroupId(0), Heartbeat(*zero, LogIndex(0))),
+            GroupMessage(GroupId(0), HeartbeatReply(*zero)),
+            GroupMessage(GroupId(0), TimeoutNow(*zero)),
+            GroupMessage(GroupId(0), AppendEntries(*zero, LogIndex(0), Term(0), (), LogIndex(0))),
+        ),
+    )
+    assert decoded(b"".join(piece.data for piece in encode_frame(frame))) == Decoded(frame)
+
+
+def test_an_absent_led_set_is_not_an_empty_one() -> None:
+    (piece,) = encode_frame(Frame(NodeHeartbeat(1, 5, None)))
+    assert decoded(piece.data).frame.heartbeat == NodeHeartbeat(1, 5, None)
+
+
+def test_each_part_of_a_frame_has_its_lane() -> None:
+    zero = (PEER, ME, Term(1))
+    probe = AppendEntries(*zero, LogIndex(0), Term(0), (), LogIndex(0))
+    frame = Frame(
+        NodeHeartbeat(1, 5, None),
+        NodeHeartbeatAck(1, 5, {}),
+        (
+            GroupMessage(GroupId(1), probe),
+            GroupMessage(GroupId(2), TimeoutNow(*zero)),
+            GroupMessage(GroupId(3), probe),
+        ),
+    )
+    lanes = [Lane.HEARTBEAT, Lane.HEARTBEAT_ACK, Lane.CONTROL, Lane.DATA, Lane.DATA]
+    assert [piece.lane for piece in encode_frame(frame)] == lanes

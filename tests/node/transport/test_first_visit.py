@@ -1,0 +1,95 @@
+"""A port whose server is made for its first visitor."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+import pytest
+import uvloop
+from structlog.testing import capture_logs
+
+from raftmq.node.net import lazy_listener
+from raftmq.node.net.lazy_listener import Accepting, OnFirstVisit
+from raftmq.node.net.tcp import StreamListener
+
+HOST = "127.0.0.1"
+
+
+class Greeter(StreamListener, Accepting):
+    def __init__(self) -> None:
+        super().__init__(self._greet, None, 1)
+
+    async def _greet(self, _reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writer.write(b"hello")
+        writer.close()
+
+
+async def visit(port: int) -> bytes:
+    reader, writer = await asyncio.open_connection(HOST, port)
+    with contextlib.closing(writer), contextlib.suppress(ConnectionResetError):
+        return await reader.read()
+    return b""
+
+
+@pytest.mark.parametrize("loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+def test_the_port_is_taken_at_once_and_all_who_wait_get_the_one_server(
+    loop: Callable[[], asyncio.AbstractEventLoop],
+) -> None:
+    made = []
+
+    async def make() -> Greeter:
+        made.append(await asyncio.to_thread(Greeter))
+        return made[-1]
+
+    async def run() -> None:
+        door = OnFirstVisit(make)
+        port = await door.start(HOST, 0)
+        with pytest.raises(OSError, match="in use"):
+            await OnFirstVisit(make).start(HOST, port)
+        await door.renew()
+        assert made == []
+        assert await asyncio.gather(*(visit(port) for _ in range(5))) == [b"hello"] * 5
+        assert (await visit(port), len(made)) == (b"hello", 1)
+        await door.close()
+        with pytest.raises(ConnectionRefusedError):
+            await visit(port)
+
+    with asyncio.Runner(loop_factory=loop) as runner:
+        runner.run(run())
+
+
+async def test_a_server_that_cannot_be_made_turns_its_visitor_away_and_is_tried_again(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(lazy_listener, "AGAIN_S", 0)
+    failures = [ImportError("no such module")]
+
+    async def make() -> Greeter:
+        if failures:
+            raise failures.pop()
+        return Greeter()
+
+    door = OnFirstVisit(make)
+    port = await door.start(HOST, 0)
+    with capture_logs() as logs:
+        assert [await visit(port), await visit(port)] == [b"", b"hello"]
+    assert [(line["event"], line["port"]) for line in logs] == [("a port cannot be served", port)]
+    await door.close()
+
+
+async def test_closing_does_not_wait_for_a_server_that_is_being_made() -> None:
+    asked = asyncio.Event()
+
+    async def make() -> Greeter:
+        asked.set()
+        return await asyncio.Future()
+
+    door = OnFirstVisit(make)
+    port = await door.start(HOST, 0)
+    visitor = asyncio.create_task(visit(port))
+    await asked.wait()
+    await door.close()
+    await door.close()
+    assert await visitor == b""

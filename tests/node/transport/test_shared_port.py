@@ -1,0 +1,147 @@
+"""Ports that accept TLS and plain text, while a cluster moves from one to the other. Real sockets and handshakes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from raftmq.common.tls.authority import Authority
+from raftmq.common.tls.diagnosis import Accepted, accepted_at
+from raftmq.common.tls.node import PLAIN_TEXT, NodeTls, Security
+from raftmq.config import NodeConfig, parse
+from raftmq.internal.v1 import peer_pb2
+from raftmq.node.interfaces import Channel
+from raftmq.node.net.tls_sniffing import CLIENTS_KEPT_S, PlainTextClients, SharedPort, origin
+from raftmq.node.transport.encryption import CutOff, check_encryption
+from raftmq.node.transport.probe import ProbeResult, probe
+from tests.common.tls.files import node_pems, write_node
+
+from .nodes import CLUSTER, PATIENCE_S, Node, append
+
+AUTHORITY = Authority.create("tests")
+LARGE = bytes(3_000_000)
+
+
+def _security(folder: Path, node: int, kind: str) -> Security:
+    if kind == "plain":
+        return PLAIN_TEXT
+    (folder / str(node)).mkdir(exist_ok=True)
+    files = write_node(folder / str(node), node_pems(AUTHORITY, node))
+    return NodeTls(files, node, CLUSTER, accepts_both=kind == "both")
+
+
+@asynccontextmanager
+async def _nodes(folder: Path, *kinds: str) -> AsyncIterator[list[Node]]:
+    nodes = [
+        await Node(number, security=_security(folder, number, kind)).start() for number, kind in enumerate(kinds, 1)
+    ]
+    try:
+        yield nodes
+    finally:
+        for node in nodes:
+            await node.stop()
+
+
+@pytest.mark.parametrize("kinds", [("plain", "both"), ("both", "both"), ("both", "tls")], ids="-".join)
+async def test_neighbours_of_a_move_understand_each_other(tmp_path: Path, kinds: tuple[str, str]) -> None:
+    async with _nodes(tmp_path, *kinds) as (one, two):
+        for here, there in ((one, two), (two, one)):
+            here.transport.set_peers({there.id: ("127.0.0.1", there.port)})
+            await here.recorder.until(lambda here=here: len(here.recorder.ups) == 2)
+            here.transport.send(there.id, Channel.BULK, append(7, LARGE, here.id, there.id))
+            await there.recorder.until(lambda there=there: there.recorder.appended == [7])
+            request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=here.id, request=LARGE)
+            assert (await here.transport.forward(there.id, request, PATIENCE_S)).response == LARGE
+            # A probe that took a living node for dead would start an election.
+            assert await probe("127.0.0.1", there.port, PATIENCE_S) is ProbeResult.ALIVE
+
+
+async def test_what_a_port_accepts(tmp_path: Path) -> None:
+    async with _nodes(tmp_path, "plain", "both", "tls") as nodes:
+        found = [await accepted_at(f"127.0.0.1:{node.port}", PATIENCE_S) for node in nodes]
+    assert found == [Accepted(plain_text=True), Accepted(tls=True, plain_text=True), Accepted(tls=True)]
+    assert await accepted_at(f"127.0.0.1:{nodes[0].port}") == Accepted()
+
+
+def _config(nodes: list[Node], tls: str) -> NodeConfig:
+    """Node 3, which is about to start, and the others, which run."""
+    lines = [f"- {{id: {n.id}, client_port: 1, peer_port: {n.port}, http_port: 2, data: d{n.id}}}" for n in nodes]
+    lines.append("- {id: 3, client_port: 3, peer_port: 4, http_port: 5, data: d3}")
+    text = "\n".join([f"cluster: {CLUSTER}", "nodes:", *lines, tls])
+    return parse(text.replace("client_port: 1", "client_port: 7", 1).replace("http_port: 2", "http_port: 8", 1)).node(3)
+
+
+@pytest.mark.parametrize(
+    ("kinds", "tls", "refused"),
+    [
+        (("plain", "plain"), "tls:", True),
+        (("plain", "plain"), "tls: {allow_plain_text: true}", False),
+        (("both", "both"), "tls:", False),
+        (("tls", "tls"), "", True),
+        (("tls", "tls"), "tls:", False),
+        (("plain", "tls"), "tls:", False),  # a majority with node 2: without this node there would be none
+    ],
+)
+async def test_a_node_that_would_be_cut_off_does_not_start(
+    tmp_path: Path, kinds: tuple[str, str], tls: str, refused: bool
+) -> None:
+    async with _nodes(tmp_path, *kinds) as nodes:
+        config = _config(nodes, tls)
+        if refused:
+            with pytest.raises(CutOff, match=r"running nodes \(1, 2\) accept"):
+                await check_encryption(config)
+        else:
+            await check_encryption(config)
+
+
+def test_a_host_is_named_while_it_is_connected_and_for_an_hour() -> None:
+    now = 0.0
+    clients = PlainTextClients(lambda: now)
+    for host in ("10.0.0.7", "10.0.0.7", "10.0.0.8"):
+        clients.came(host)
+    clients.left("10.0.0.7")
+    clients.left("10.0.0.8")
+    now += CLIENTS_KEPT_S + 1
+    assert clients.hosts() == ["10.0.0.7"], "it has another connection, which may last for months"
+    clients.left("10.0.0.7")
+    assert clients.hosts() == ["10.0.0.7"]
+    now += CLIENTS_KEPT_S + 1
+    assert clients.hosts() == []
+
+
+async def test_clients_without_tls_are_remembered_by_host_and_silent_ones_are_not() -> None:
+    clients, named, came_from = PlainTextClients(), list[str](), list[str]()
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        question = await reader.readline()
+        named.append(origin("ipv4:{}:{}".format(*writer.get_extra_info("peername"))))
+        writer.write(question)
+        writer.close()
+
+    server = await asyncio.start_server(answer, "127.0.0.1", 0)
+    port = server.sockets[0].getsockname()[1]
+    shared = SharedPort(port, port, 1, clients)
+    at = await shared.listen("127.0.0.1", 0)
+    for question, hosts in ((b"", []), (b"\x16\n", []), (b"GET\n", ["127.0.0.1"])):
+        reader, writer = await asyncio.open_connection("127.0.0.1", at)
+        writer.write(question)
+        if question:
+            came_from.append("ipv4:{}:{}".format(*writer.get_extra_info("sockname")))
+            assert await reader.read() == question
+        writer.close()
+        await writer.wait_closed()
+        assert clients.hosts() == hosts
+    assert named == came_from
+    _, first = await asyncio.open_connection("127.0.0.1", at)
+    reader, second = await asyncio.open_connection("127.0.0.1", at)
+    with suppress(ConnectionResetError):
+        assert await reader.read() == b"", "one connection is the limit"
+    first.close()
+    second.close()
+    shared.close()
+    server.close()
+    await server.wait_closed()

@@ -1,0 +1,82 @@
+"""A message that takes longer to cross a link than any timeout still arrives, as long as its bytes keep coming."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from hyperframe import frame as frames
+
+from raftmq.node.transport import calls, server
+from raftmq.node.transport.peer_stream import KEEPALIVE_METADATA
+from raftmq.node.transport.wire import headers, serving
+from raftmq.node.transport.wire.asking import Asking
+from raftmq.node.transport.wire.call import CREDIT_BYTES
+from raftmq.node.transport.wire.serving import Accepted
+
+from .nodes import Node, hello
+from .test_wire import GREETING, Wire, dialled, echoing, framed, opening
+
+ACK = frames.DataFrame(1, framed(b"")).serialize()
+LARGE_FRAME = frames.DataFrame(1, framed(bytes(900_000))).serialize()
+
+
+def accepted_stream(node: Node, *metadata: str) -> Wire:
+    wire = Wire(Accepted("test:1", node.server._begin))
+    block = headers.pack([(":path", calls.SEND), *((name, "1") for name in metadata)])
+    request = frames.HeadersFrame(1, block, flags=["END_HEADERS"]).serialize()
+    wire.connection.data_received(GREETING + request + frames.DataFrame(1, framed(hello())).serialize())
+    assert (KEEPALIVE_METADATA.encode() in wire.take()) == bool(metadata)
+    return wire
+
+
+async def test_a_stream_acknowledges_keepalives_and_the_progress_of_a_large_message(
+    pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wire = accepted_stream(pair[1], KEEPALIVE_METADATA)
+    wire.connection.data_received(ACK)
+    assert wire.take() == ACK
+    monkeypatch.setattr(server, "PROGRESS_ACK_S", 0)
+    for at in range(0, 15_000, 5_000):
+        wire.connection.data_received(LARGE_FRAME[at : at + 5_000])
+        assert wire.take() == ACK
+    monkeypatch.setattr(server, "PROGRESS_ACK_S", 1_000)
+    wire.connection.data_received(LARGE_FRAME[15_000:20_000])
+    assert wire.take() == b"", "a fast link must not pay for an acknowledgement per read"
+
+
+async def test_an_older_node_gets_no_acknowledgements(pair: tuple[Node, Node]) -> None:
+    """It expects one response, at the end of the stream."""
+    wire = accepted_stream(pair[1])
+    wire.connection.data_received(ACK + LARGE_FRAME[:10_000])
+    assert wire.take() == b""
+
+
+async def next_pass_of_timers() -> None:
+    """Return after the timers that are due now have fired, but before the timers that those set."""
+    due = asyncio.get_running_loop().create_future()
+    asyncio.get_running_loop().call_later(0, due.set_result, None)
+    await due
+
+
+async def test_a_large_request_may_take_longer_than_the_arrival_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(serving, "ARRIVAL_S", 0)
+    wire = echoing()
+    wire.connection.data_received(GREETING + opening(1) + LARGE_FRAME[: 2 * CREDIT_BYTES])
+    await next_pass_of_timers()
+    assert wire.connection.calls, "its bytes were still arriving"
+    await next_pass_of_timers()
+    assert not wire.connection.calls, "nothing more has arrived"
+
+
+async def test_a_snapshot_part_may_take_longer_than_the_timeout_for_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(calls, "PART_TIMEOUT_S", 0)
+    wire = dialled()
+    call = Asking(wire.connection, "/a/B")
+    part = asyncio.create_task(calls._next_part(call))
+    for at in range(0, len(LARGE_FRAME), 50_000):
+        await asyncio.sleep(0)
+        wire.connection.data_received(LARGE_FRAME[at : at + 50_000])
+    assert await part == bytes(900_000)
+    with pytest.raises(TimeoutError):
+        await calls._next_part(call)

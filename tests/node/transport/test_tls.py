@@ -1,0 +1,172 @@
+"""Nodes that know each other by certificates. Real sockets and handshakes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import grpc
+import pytest
+import pytest_asyncio
+from grpc import aio
+
+from raftmq.common.tls import node_name
+from raftmq.common.tls.authority import Authority, Use
+from raftmq.common.tls.diagnosis import Accepted, accepted_at
+from raftmq.common.tls.node import PLAIN_TEXT, NodeTls
+from raftmq.errors import Unavailable
+from raftmq.internal.v1 import peer_pb2, peer_pb2_grpc
+from raftmq.node.interfaces import Channel
+from raftmq.node.transport.calls import identify
+from raftmq.node.transport.probe import ProbeResult, probe
+from tests.common.tls.files import node_pems, write_node
+
+from .nodes import CLUSTER, PATIENCE_S, Node, heartbeat, hello, open_stream
+
+AUTHORITY = Authority.create("tests")
+
+
+def secured(folder: Path, node: int, authority: Authority = AUTHORITY) -> Node:
+    (folder / str(node)).mkdir(exist_ok=True)
+    files = write_node(folder / str(node), node_pems(authority, node), AUTHORITY.certificate)
+    return Node(node, security=NodeTls(files, node, CLUSTER))
+
+
+@pytest_asyncio.fixture
+async def nodes(tmp_path: Path) -> AsyncIterator[tuple[Node, Node]]:
+    one, two = await secured(tmp_path, 1).start(), await secured(tmp_path, 2).start()
+    yield one, two
+    await one.stop()
+    await two.stop()
+
+
+async def test_nodes_with_certificates_talk_and_are_alive(nodes: tuple[Node, Node]) -> None:
+    one, two = nodes
+    one.transport.set_peers({two.id: ("127.0.0.1", two.port)})
+    await one.recorder.until(lambda: len(one.recorder.ups) == 2)
+    one.transport.send(two.id, Channel.RAFT, heartbeat(5))
+    await two.recorder.until(lambda: two.recorder.beats == [5])
+    answer = await one.transport.forward(
+        two.id, peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1, request=b"x"), 9
+    )
+    assert answer.response == b"x"
+    asked = peer_pb2.IdentifyRequest(**{"from": peer_pb2.ReplicaId(node=1)})
+    assert (await one.transport.identify("127.0.0.1", two.port, asked, PATIENCE_S)).me.node == 2
+    # A probe that took a living node for dead would start an election.
+    assert await probe("127.0.0.1", two.port, PATIENCE_S) is ProbeResult.ALIVE
+
+
+async def test_an_address_that_leads_to_another_node_is_not_talked_to(nodes: tuple[Node, Node]) -> None:
+    one, two = nodes
+    one.transport.set_peers({3: ("127.0.0.1", two.port)})
+    with pytest.raises(Unavailable, match=r"node-3\S+ was dialled, and the certificate there stands for .*node-2"):
+        await one.transport.forward(3, peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1), PATIENCE_S)
+    assert two.server.counts.snapshot() == {}
+
+
+async def test_a_node_of_another_authority_is_not_talked_to(nodes: tuple[Node, Node], tmp_path: Path) -> None:
+    """Though it has the right name, and would accept the caller."""
+    impostor = await secured(tmp_path, 3, Authority.create("other")).start()
+    with pytest.raises(Unavailable, match="certificate verify failed"):
+        await nodes[0].transport.identify("127.0.0.1", impostor.port, peer_pb2.IdentifyRequest(), PATIENCE_S)
+    await impostor.stop()
+
+
+@pytest.mark.parametrize("accepts_both", [False, True])
+async def test_plain_text_is_served_only_where_it_is_allowed(nodes: tuple[Node, Node], accepts_both: bool) -> None:
+    address = f"127.0.0.1:{nodes[1].port}"
+    nodes[1].security.accepts_both = accepts_both
+    assert await accepted_at(address, PATIENCE_S) == Accepted(tls=True, plain_text=accepts_both)
+    asking = identify(address, peer_pb2.IdentifyRequest(), PATIENCE_S, PLAIN_TEXT)
+    (answer,) = await asyncio.gather(asking, return_exceptions=True)
+    assert type(answer) is (peer_pb2.IdentifyResponse if accepts_both else Unavailable)
+
+
+async def test_a_caller_without_a_certificate_gets_no_connection(nodes: tuple[Node, Node]) -> None:
+    """Also where plain text would do."""
+    two = nodes[1]
+    two.security.accepts_both = True
+    credentials = grpc.ssl_channel_credentials(AUTHORITY.certificate)
+    name = [("grpc.ssl_target_name_override", node_name(2, CLUSTER))]
+    async with aio.secure_channel(f"127.0.0.1:{two.port}", credentials, name) as channel:
+        with pytest.raises(aio.AioRpcError) as refusal:
+            await channel.unary_unary("/raftmq.internal.v1.Peer/Identify", None, None)(b"", timeout=PATIENCE_S)
+    assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+def _channel(node: Node, name: str, *names: str, authority: Authority = AUTHORITY) -> aio.Channel:
+    """Of a stranger that has a certificate."""
+    pems = authority.issue(name, names, Use.NODE)
+    credentials = grpc.ssl_channel_credentials(AUTHORITY.certificate, pems.key, pems.certificate)
+    return aio.secure_channel(f"127.0.0.1:{node.port}", credentials)
+
+
+async def test_only_a_node_may_call_and_only_as_itself(nodes: tuple[Node, Node]) -> None:
+    """A client's certificate opens no port for nodes, whatever its common name says."""
+    two = nodes[1]
+    sender = {"from": peer_pb2.ReplicaId(node=1, store=1_000)}
+    calls = {
+        "Identify": peer_pb2.IdentifyRequest(**sender),
+        "Forward": peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1),
+    }
+    for names in ((), (node_name(3, CLUSTER),), (node_name(1, "another"),)):
+        async with _channel(two, node_name(1, CLUSTER), *names) as channel:
+            for method, request in calls.items():
+                call = channel.unary_unary(f"/raftmq.internal.v1.Peer/{method}", None, None)
+                with pytest.raises(aio.AioRpcError) as refusal:
+                    await call(request.SerializeToString(), timeout=PATIENCE_S)
+                assert refusal.value.code() is grpc.StatusCode.PERMISSION_DENIED
+            stream = open_stream(channel)
+            if names == (node_name(3, CLUSTER),):  # the others are refused before they have said anything
+                await stream.write(hello(1, to_node=2))
+            assert await stream.code() is grpc.StatusCode.FAILED_PRECONDITION
+            assert "its certificate stands for" in str(await stream.details())
+    assert two.recorder.frames == []
+
+
+async def test_a_node_that_was_removed_may_only_ask_who_is_there(nodes: tuple[Node, Node]) -> None:
+    """Whatever methods the port has. A certificate that nodes share belongs to those that are left."""
+    two = nodes[1]
+    two.removed.add(1)
+    service = peer_pb2.DESCRIPTOR.services_by_name["Peer"]
+    async with _channel(two, "x", node_name(1, CLUSTER)) as channel:
+        for method in service.methods:
+            if method.name != "Identify":
+                call = channel.stream_stream(f"/{service.full_name}/{method.name}", None, None)(timeout=PATIENCE_S)
+                assert await call.code() is grpc.StatusCode.FAILED_PRECONDITION
+                assert "node 1 was removed from the cluster" in str(await call.details())
+        asked = peer_pb2.IdentifyRequest(**{"from": peer_pb2.ReplicaId(node=1)})
+        assert (await peer_pb2_grpc.PeerStub(channel).Identify(asked, timeout=PATIENCE_S)).me.node == 2
+    async with _channel(two, "x", node_name(1, CLUSTER), node_name(3, CLUSTER)) as channel:
+        request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=3, request=b"x")
+        assert (await peer_pb2_grpc.PeerStub(channel).Forward(request, timeout=PATIENCE_S)).response == b"x"
+
+
+async def test_another_authority_gets_no_connection(nodes: tuple[Node, Node]) -> None:
+    two = nodes[1]
+    async with _channel(two, "x", node_name(1, CLUSTER), authority=Authority.create("other")) as channel:
+        with pytest.raises(aio.AioRpcError) as refusal:
+            await channel.unary_unary("/raftmq.internal.v1.Peer/Identify", None, None)(b"", timeout=PATIENCE_S)
+    assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
+
+
+async def test_forwarding_goes_on_with_a_new_certificate(nodes: tuple[Node, Node], tmp_path: Path) -> None:
+    """The authority is replaced while a connection is down."""
+    one, two = nodes
+    one.transport.set_peers({two.id: ("127.0.0.1", two.port)})
+    request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1, request=b"x")
+    assert (await one.transport.forward(two.id, request, PATIENCE_S)).response == b"x"
+    new = Authority.create("new")
+    for node in nodes:
+        write_node(tmp_path / str(node.id), node_pems(new, node.id), new.certificate)
+        assert node.security.refresh()
+    await two.stop()
+    await two.start()
+    for _ in range(100):
+        try:
+            answer = await one.transport.forward(two.id, request, PATIENCE_S)
+            break
+        except Unavailable:  # the connection before is still being given up
+            continue
+    assert answer.response == b"x"

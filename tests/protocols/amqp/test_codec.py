@@ -1,0 +1,181 @@
+"""Frames, tables and properties: the same as pamqp makes of them, and a refusal for whatever else may come."""
+
+from __future__ import annotations
+
+import struct
+from contextlib import suppress
+from datetime import UTC, datetime
+from decimal import Decimal
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+from pamqp import commands, encode, frame, header
+
+from raftmq.core.records.batch import check_records
+from raftmq.protocols.amqp import fields, methods
+from raftmq.protocols.amqp.dead_letters import closes_circle, dead
+from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
+from raftmq.protocols.amqp.errors import Refusal
+from raftmq.protocols.amqp.records import ENVELOPE, PROPERTIES_BYTES_MAX, envelope_of, written_record
+from raftmq.v1 import types_pb2
+
+SEEDED = settings(max_examples=100, derandomize=True, deadline=None)
+NAMES = st.text("abcxyz-é", max_size=12)
+VALUES = st.recursive(
+    st.none() | st.booleans() | st.integers(-(2**63), 2**63 - 1) | st.text(max_size=20) | st.sampled_from([0.5, -2.25]),
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(NAMES, inner, max_size=3),
+    max_leaves=8,
+)
+TABLES = st.dictionaries(NAMES, VALUES, max_size=5)
+
+
+def written(**properties: object) -> bytes:
+    return header.ContentHeader(properties=commands.Basic.Properties(**properties)).marshal()[12:]
+
+
+def record_of(envelope: Envelope, body: bytes = b"") -> types_pb2.Record:
+    (record,) = types_pb2.RecordSet.FromString(written_record(envelope, body)).records
+    return record
+
+
+@pytest.mark.filterwarnings("ignore:This command is deprecated")
+@pytest.mark.parametrize("name", methods.METHODS)
+def test_every_method_is_written_as_pamqp_reads_it(name: str) -> None:
+    method = methods.METHODS[name]
+    samples = {"s": "x", "r": b"y", "S": b"z", "F": {"k": 1}, "B": 2, "H": 3, "I": 4, "Q": 5}
+    for parity in (0, 1):
+        values = {
+            field: samples.get(kind, position % 2 == parity)
+            for position, (field, kind) in enumerate(method.fields)
+            if field != "_"
+        }
+        payload = methods.encode(name, **values)
+        decoded, fields_read = methods.decode(payload)
+        assert (decoded, {field: getattr(fields_read, field) for field in values}) == (name, values)
+        theirs = frame.unmarshal(methods.frame(methods.METHOD, 1, payload))[2]
+        assert theirs.name.lower() == name.replace("_", "")
+        seen = [value for (field, _), (_, value) in zip(method.fields, theirs, strict=True) if field != "_"]
+        assert seen == [value.decode() if isinstance(value, bytes) else value for value in values.values()]
+
+
+@SEEDED
+@given(TABLES)
+def test_tables_are_read_as_pamqp_writes_them_and_as_they_were_written(table: dict) -> None:
+    assert fields.table_of(encode.field_table(table)[4:]) == table
+    assert fields.table_of(fields.table(table)) == table
+
+
+def test_values_that_python_has_no_plain_type_for() -> None:
+    table = {"at": datetime.fromtimestamp(1_700_000_000, UTC), "price": Decimal("4.99"), "raw": bytearray(b"\xff")}
+    read = fields.table_of(encode.field_table(table)[4:])
+    assert read == {"at": 1_700_000_000, "price": Decimal("4.99"), "raw": b"\xff"}
+    assert fields.table(read) == encode.field_table(table)[4:]
+
+
+def test_tables_in_each_other_end_before_the_stack_does() -> None:
+    table = b""
+    for _ in range(5_000):
+        table = b"\0F" + fields.long(table)
+    with pytest.raises(Refusal, match="more than 64 deep"):
+        fields.table_of(table)
+
+
+def test_a_text_is_cut_between_characters() -> None:
+    assert fields.short("é" * 200)[1:].decode() == "é" * 127
+
+
+@st.composite
+def damaged(draw: st.DrawFn, whole: st.SearchStrategy[bytes]) -> bytes:
+    data = bytearray(draw(whole))
+    for _ in range(draw(st.integers(0, 3))):
+        at = draw(st.integers(0, len(data)))
+        data[at : at + draw(st.integers(0, 3))] = draw(st.binary(max_size=3))
+    return bytes(data)
+
+
+@SEEDED
+@given(
+    damaged(
+        st.builds(
+            lambda name, table: methods.encode(name, arguments=table, properties=table, name="q"),
+            st.sampled_from(sorted(methods.METHODS)),
+            TABLES,
+        )
+    )
+)
+def test_a_damaged_method_is_read_or_refused(payload: bytes) -> None:
+    with suppress(Refusal):
+        name, _ = methods.decode(payload)
+        assert methods.METHODS[name].code == payload[:4]
+
+
+HEADERS = st.dictionaries(
+    NAMES | st.sampled_from(["x-death", "CC", "amqp", "x-first-death-reason"]), VALUES, max_size=4
+)
+
+
+def with_headers(table: dict) -> bytes:
+    others = {"expiration": b"5", "priority": b"\3", "timestamp": b"\xff" * 8}
+    return write_properties({"headers": fields.table(table), **others})
+
+
+@settings(SEEDED, max_examples=300)
+@given(damaged(HEADERS.map(with_headers)))
+def test_properties_that_are_taken_can_be_stored_delivered_and_dead_lettered(properties: bytes) -> None:
+    try:
+        envelope = Envelope(route_of("shop", b"\xff"), properties)
+    except Refusal:
+        return
+    record = record_of(envelope, b"body")
+    check_records([record])
+    assert (envelope_of(record, "q").whole, record.value) == (envelope.whole, b"body")
+    letter, _ = dead(envelope, "q", "expired", "graves", None)
+    assert closes_circle(letter, "q")
+
+
+def test_a_change_leaves_all_other_headers_byte_for_byte() -> None:
+    narrow = b"\5smalls" + struct.pack(">h", 7) + b"\4halff" + struct.pack(">f", 0.1)
+    envelope = Envelope(route_of("", "q"), write_properties({"headers": narrow + b"\3BCCA\0\0\0\0", "type": b"t"}))
+    assert envelope.changed(headers={"BCC": None}).written == write_properties({"headers": narrow, "type": b"t"})
+
+
+def test_other_readers_get_what_is_text_or_number() -> None:
+    headers = {"shop": "eu", "n": 3, "paid": True, "items": [1], "amqp": "mine", "": "nameless"}
+    properties = written(
+        headers=headers, content_type="text/plain", reply_to="back", timestamp=datetime.fromtimestamp(9, UTC)
+    )
+    record = record_of(Envelope(route_of("shop", "orders.new"), properties))
+    assert {one.name: one.value for one in record.headers[1:]} == {
+        "raftmq-routing-key": b"orders.new", "content-type": b"text/plain", "raftmq-reply-to": b"back", "shop": b"eu",
+        "n": b"3", "paid": b"true",
+    }  # fmt: skip
+    assert record.timestamp_ms == 9_000
+
+
+def test_properties_beyond_what_one_header_holds_come_back() -> None:
+    envelope = Envelope(route_of("", "q"), written(headers={f"h{n}": "x" * 300 for n in range(400)}))
+    record = record_of(envelope)
+    check_records([record])
+    assert envelope_of(record, "q").whole == envelope.whole
+
+
+@SEEDED
+@given(st.binary(max_size=40), st.integers(0, 6))
+def test_whatever_others_write_into_a_topic_is_a_message_that_clients_can_read(forged: bytes, large: int) -> None:
+    headers = [
+        {"name": ENVELOPE, "value": forged},
+        *({"name": f"h{n}", "value": b"\xff" * 60_000} for n in range(large)),
+    ]
+    envelope = envelope_of(types_pb2.Record(headers=headers, key=b"k", priority=200, timestamp_ms=-1), "q")
+    assert Envelope.parse(envelope.whole).headers == envelope.headers
+    assert len(envelope.written) <= PROPERTIES_BYTES_MAX
+
+
+def test_a_body_is_cut_into_frames_that_the_client_takes() -> None:
+    data, parts = methods.content(1, methods.encode("basic.deliver"), written(), bytes(10_000), 4_096), []
+    while data:
+        size, _, part = frame.unmarshal(data)
+        assert size <= 4_096
+        data, parts = data[size:], [*parts, part]
+    assert parts[1].body_size == sum(len(part.value) for part in parts[2:]) == 10_000

@@ -1,0 +1,121 @@
+"""Names, arguments and bindings, and what they are in raftmq's terms; and the story that a dead letter tells."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from raftmq.core.metadata.checks import check_name
+from raftmq.core.metadata.exchanges import ExchangeKind
+from raftmq.core.metadata.queue_groups import check_settings
+from raftmq.protocols.amqp import declarations
+from raftmq.protocols.amqp.dead_letters import closes_circle, dead
+from raftmq.protocols.amqp.declarations import (
+    Declared,
+    binding_of,
+    declared_queue,
+    from_label,
+    group_settings,
+    own_name,
+)
+from raftmq.protocols.amqp.envelopes import Envelope, route_of, write_properties
+from raftmq.protocols.amqp.errors import Refusal
+
+
+def lasting(**arguments: object) -> Declared:
+    return declared_queue("q", True, False, False, {name.replace("_", "-"): one for name, one in arguments.items()})
+
+
+@settings(max_examples=300, derandomize=True, deadline=None)
+@given(st.text(min_size=1, max_size=255) | st.sampled_from([".", "..", "__groups", "__raftmq_x", "@" * 255]))
+def test_every_name_has_one_that_raftmq_takes(name: str) -> None:
+    check_name(own_name(name))
+    assert own_name(own_name(name)) == own_name(name)
+
+
+def test_names_that_differ_stay_apart() -> None:
+    assert (own_name("orders.eu-1"), own_name("w1@host")) == ("orders.eu-1", "w1_x40_host")
+    assert own_name("@" * 254 + "a") != own_name("@" * 254 + "b")
+
+
+def test_a_topic_whose_name_begins_with_two_underscores_is_the_queue_of_that_name() -> None:
+    assert own_name("__schemas") == "__schemas"
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {"x_message_ttl": -1}, {"x_message_ttl": "5"}, {"x_expires": 0}, {"x_max_length": True}, {"x_max_length": 0},
+        {"x_queue_type": "stream"}, {"x_overflow": "reject-publish-dlx"}, {"x_dead_letter_routing_key": "k"},
+        {"x_max_age": "7D"}, {"x_consumer_timeout": 5}, {"x_dead_letter_exchange": ["a"]},
+    ],
+)  # fmt: skip
+def test_what_cannot_be_followed_is_refused_by_its_name(arguments: dict) -> None:
+    with pytest.raises(Refusal, match=f"invalid arg '{next(iter(arguments)).replace('_', '-')}'"):
+        lasting(**arguments)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        {}, {"x_message_ttl": 0}, {"x_message_ttl": 315_360_000_000}, {"x_delivery_limit": 9_999},
+        {"x_max_length": 2**63 - 1, "x_max_length_bytes": 2**63 - 1}, {"x_dead_letter_exchange": ""},
+        {"x_dead_letter_exchange": "a b", "x_dead_letter_routing_key": "k" * 255, "x_single_active_consumer": True},
+    ],
+)  # fmt: skip
+def test_what_is_taken_makes_a_group_that_the_cluster_takes_and_is_remembered(arguments: dict) -> None:
+    declared = lasting(**arguments)
+    check_settings(group_settings(declared))
+    assert from_label(declared.label) == declared
+
+
+@pytest.mark.parametrize(
+    "label",
+    ["", "[]", "7", '{"name": 7}', '{"name": "q", "arguments": {"x-max-priority": "9"}}', "[" * 9_000,
+     '{"name": "x", "type": "mine"}', '{"name": "x", "type": "x-delayed-message"}'],
+    ids=range(8),
+)  # fmt: skip
+def test_a_label_that_somebody_else_has_written_is_none(label: str) -> None:
+    assert from_label(label) is None
+
+
+def test_a_declaration_has_to_agree_but_for_what_makes_no_difference() -> None:
+    declarations.expect_same(lasting(x_queue_type="quorum", x_queue_mode="lazy", mine=1), lasting())
+    with pytest.raises(Refusal, match=r"inequivalent arg 'x-message-ttl' .* received '6' but current is '5'"):
+        declarations.expect_same(lasting(x_message_ttl=5), lasting(x_message_ttl=6))
+
+
+@pytest.mark.parametrize("most", [0, 1, 5, 9, 10, 255])
+def test_priorities_keep_their_order(most: int) -> None:
+    priorities = [lasting(x_max_priority=most).priority(asked) for asked in range(256)]
+    assert priorities == sorted(priorities)
+    assert (priorities[0], priorities[1], priorities[-1]) == (0, min(most, 1), min(most, 9))
+
+
+def test_bindings_differ_in_what_their_exchange_does_not_look_at() -> None:
+    keyed = [binding_of(ExchangeKind.FANOUT, key, {}, topic="q") for key in ("", "a", "b")]
+    assert len(set(keyed)) == 3
+    assert {binding.routing_key for binding in keyed} == {""}
+
+
+def test_a_dead_letter_counts_its_deaths_and_loses_its_expiration() -> None:
+    letter = Envelope(route_of("shop", "k"), write_properties({"expiration": b"50"}))
+    for _ in range(2):
+        letter, _ = dead(letter, "work", "rejected", "retry", None)
+        letter, _ = dead(letter, "wait", "expired", "shop", "again")
+    told = [(one["queue"], one["reason"], one["count"]) for one in letter.headers["x-death"]]
+    assert told == [("wait", "expired", 2), ("work", "rejected", 2)]
+    assert letter.headers["x-death"][1]["original-expiration"] == "50"
+    assert (letter.headers["x-first-death-queue"], letter.headers["x-last-death-queue"]) == ("work", "wait")
+    assert (letter.exchange, letter.key, letter.ttl_ms) == ("shop", "again", None)
+    assert closes_circle(letter, "wait")
+    assert not closes_circle(letter, "work"), "somebody has rejected it there, and may stop doing so"
+
+
+def test_the_manual_names_every_argument() -> None:
+    manual = (Path(__file__).parents[3] / "docs" / "rabbitmq.md").read_text(encoding="utf-8")
+    known = {*declarations._OF_QUEUES, *declarations._OF_EXCHANGES, *declarations._OF_CONSUMERS}
+    assert [name for name in sorted(known | declarations.WITHOUT_EFFECT) if f"`{name}`" not in manual] == []

@@ -1,0 +1,165 @@
+"""What tools ask is answered out of calls of raftmq, which are written down here."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftmq.common.ids import NodeId
+from raftmq.config import NodeConfig, parse
+from raftmq.errors import GroupNotEmpty, PreconditionFailed, RaftmqError, UnknownTopic
+from raftmq.protocols.kafka.admin import BROKER, DELETE, SET, TOPIC, AdminHandlers
+from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2
+
+CLUSTER = """
+cluster: test
+nodes:
+  - {id: 1, host: 127.0.0.1, client_port: 1, peer_port: 2, http_port: 3, data: DATA}
+"""
+
+TOPIC_T = admin_pb2.DescribeTopicResponse(
+    topic=broker_pb2.TopicInfo(name="t", version=4, replication_factor=3, kafka_settings="flush.ms=5 segment.bytes=1")
+)
+
+
+class FakeSession:
+    """Answers each method with what a test has for it: a message, or an error."""
+
+    def __init__(self, **answers: Any) -> None:
+        self._answers = answers
+        self.calls: list[Any] = []
+
+    async def call(self, method: str, request: Any, within_ms: int = 0) -> Any:
+        self.calls.append(request)
+        answer = self._answers[method.partition(".")[2]]
+        if isinstance(answer, RaftmqError):
+            raise answer
+        return answer
+
+    def expect_allowed(self, method: str, request: Any) -> None:
+        self.calls.append(request)
+
+
+@pytest.fixture
+def handlers(tmp_path: Path) -> AdminHandlers:
+    config: NodeConfig = parse(CLUSTER.replace("DATA", str(tmp_path))).node(1)
+    return AdminHandlers(config, lambda node: None if node == NodeId(3) else ("host", 9700 + node))
+
+
+def config(name: str, value: str | None, operation: int = SET) -> SimpleNamespace:
+    return SimpleNamespace(name=name, value=value, config_operation=operation)
+
+
+def alteration(*configs: SimpleNamespace, kind: int = TOPIC) -> SimpleNamespace:
+    resource = SimpleNamespace(resource_type=kind, resource_name="t", configs=configs)
+    return SimpleNamespace(resources=[resource], validate_only=False)
+
+
+async def test_what_is_not_named_gets_its_default_unless_the_change_is_incremental(handlers: AdminHandlers) -> None:
+    session: Any = FakeSession(AlterTopic=admin_pb2.AlterTopicResponse(), DescribeTopic=TOPIC_T)
+    (answer,) = (await handlers.alter_configs(alteration(config("retention.ms", "5000")), 2, session))["responses"]
+    assert "error_code" not in answer
+    _, request = session.calls
+    assert (request.HasField("kafka_settings"), request.kafka_settings) == (True, "")
+    assert request.retention.ToMilliseconds() == 5000
+    assert request.HasField("retention_bytes"), "unlimited again"
+    changes = alteration(config("retention.bytes", "7"), config("retention.ms", None, DELETE))
+    await handlers.incremental_alter_configs(changes, 1, session)
+    request = session.calls[-1]
+    assert (request.retention_bytes, request.HasField("retention"), request.HasField("min_in_sync_replicas")) == (
+        7, True, False,
+    )  # fmt: skip
+
+
+async def test_what_others_have_set_stays_beside_a_change(handlers: AdminHandlers) -> None:
+    session: Any = FakeSession(AlterTopic=admin_pb2.AlterTopicResponse(), DescribeTopic=TOPIC_T)
+    changes = alteration(config("segment.ms", "7"), config("flush.ms", None, DELETE))
+    await handlers.incremental_alter_configs(changes, 1, session)
+    request = session.calls[-1]
+    assert (request.kafka_settings, request.expected_version) == ("segment.bytes=1 segment.ms=7", 4)
+
+
+@pytest.mark.parametrize(
+    ("request_", "named"),
+    [
+        (alteration(config("segment.bites", "1")), "segment.bites"),
+        (alteration(config("segment.bytes", "1 GB")), "segment.bytes"),
+        (alteration(config("cleanup.policy", "compacted")), "cleanup.policy"),
+        (alteration(config("retention.ms", "soon")), "retention.ms"),
+        (alteration(config("retention.ms", "1", 2)), "as a whole"),
+        (alteration(config("log.retention.ms", "1"), kind=BROKER), "cluster.yml"),
+    ],
+)
+async def test_what_means_nothing_here_is_refused_by_name(
+    handlers: AdminHandlers, request_: SimpleNamespace, named: str
+) -> None:
+    session: Any = FakeSession(DescribeTopic=TOPIC_T)
+    (answer,) = (await handlers.incremental_alter_configs(request_, 1, session))["responses"]
+    assert answer["error_code"] is ErrorCode.INVALID_CONFIG
+    assert named in answer["error_message"]
+
+
+def deletion(offset: int) -> SimpleNamespace:
+    partition = SimpleNamespace(partition_index=2, offset=offset)
+    return SimpleNamespace(topics=[SimpleNamespace(name="t", partitions=[partition])], timeout_ms=5_000)
+
+
+async def test_records_are_deleted_up_to_the_end(handlers: AdminHandlers) -> None:
+    bounds = broker_pb2.PartitionOffsets(partition=2, high_watermark=9)
+    session: Any = FakeSession(
+        ListOffsets=broker_pb2.ListOffsetsResponse(partitions=[bounds]),
+        DeleteRecords=admin_pb2.DeleteRecordsResponse(log_start_offset=9),
+    )
+    answer = await handlers.delete_records(deletion(-1), 2, session)
+    assert answer["topics"][0]["partitions"] == [{"partition_index": 2, "low_watermark": 9}]
+    assert (session.calls[-1].partition, session.calls[-1].before_offset) == (2, 9)
+
+
+@pytest.mark.parametrize(
+    ("error", "code"),
+    [
+        (UnknownTopic("no"), ErrorCode.UNKNOWN_TOPIC_OR_PARTITION),
+        (PreconditionFailed("a queue needs them", field="before_offset"), ErrorCode.POLICY_VIOLATION),
+    ],
+)
+async def test_why_records_are_not_deleted(handlers: AdminHandlers, error: RaftmqError, code: ErrorCode) -> None:
+    session: Any = FakeSession(DeleteRecords=error)
+    answer = await handlers.delete_records(deletion(3), 2, session)
+    assert answer["topics"][0]["partitions"][0]["error_code"] is code
+
+
+async def test_sizes_are_those_of_the_partitions_that_were_asked_for(handlers: AdminHandlers, tmp_path: Path) -> None:
+    replicas = [cluster_pb2.ReplicaState(topic="t", partition=number, log_bytes=10 + number) for number in range(3)]
+    session: Any = FakeSession(ListReplicas=cluster_pb2.ListReplicasResponse(replicas=replicas))
+    wanted = SimpleNamespace(topics=[SimpleNamespace(topic="t", partitions=[1])])
+    (found,) = (await handlers.describe_log_dirs(wanted, 4, session))["results"]
+    assert found["topics"] == [
+        {"name": "t", "partitions": [{"partition_index": 1, "partition_size": 11, "offset_lag": 0}]}
+    ]
+    assert found["log_dir"] == str(tmp_path)
+    assert found["total_bytes"] >= found["usable_bytes"] > 0
+
+
+async def test_fenced_nodes_are_told_of_only_on_request(handlers: AdminHandlers) -> None:
+    nodes = [broker_pb2.NodeInfo(node_id=number, fenced=number == 2) for number in (1, 2, 3)]
+    session: Any = FakeSession(GetMetadata=broker_pb2.GetMetadataResponse(nodes=nodes, controller_node_id=2))
+    for fenced, expected in ((False, [1]), (True, [1, 2])):
+        request = SimpleNamespace(endpoint_type=1, include_fenced_brokers=fenced)
+        answer = await handlers.describe_cluster(request, 2, session)
+        assert [broker["broker_id"] for broker in answer["brokers"]] == expected
+        assert answer["controller_id"] == 1, "any node takes what is for the controller"
+    answer = await handlers.describe_cluster(SimpleNamespace(endpoint_type=2), 2, session)
+    assert answer["error_code"] is ErrorCode.UNSUPPORTED_ENDPOINT_TYPE
+
+
+async def test_offsets_of_a_group_with_members_stay(handlers: AdminHandlers) -> None:
+    session: Any = FakeSession(DeleteOffsets=GroupNotEmpty("it has members"))
+    topics = [SimpleNamespace(name="t", partitions=[SimpleNamespace(partition_index=1)])]
+    answer = await handlers.offset_delete(SimpleNamespace(group_id="g", topics=topics), 0, session)
+    assert answer["topics"][0]["partitions"] == [
+        {"partition_index": 1, "error_code": ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC}
+    ]

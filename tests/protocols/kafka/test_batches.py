@@ -1,0 +1,194 @@
+"""Kafka's batches in raftmq's form and back."""
+
+from __future__ import annotations
+
+import warnings
+from random import Random
+
+import pytest
+
+from raftmq.common.ids import ProducerId
+from raftmq.core.records import kafka
+from raftmq.core.records.batch import (
+    check_batch,
+    decode_records,
+    make_batch,
+    merge_header,
+    open_record_set,
+    transaction_end,
+)
+from raftmq.core.records.columns import first_without_key
+from raftmq.errors import CorruptBatch, InvalidArgument, MessageTooLarge, RaftmqError
+from raftmq.v1 import types_pb2
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore", DeprecationWarning)  # kafka-python reads its schemas by an old function
+    from kafka.record.memory_records import MemoryRecords, MemoryRecordsBuilder
+
+CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
+RECORDS = [
+    (b"key", b"value", [("h", b"1"), ("empty", b"")]),
+    (None, b"", []),
+    (b"", None, []),
+    (b"\xff" * 300, b"text " * 100, [("Grüße", b"\0")]),
+]
+
+
+def batch_of(codec: str = "none", *, records=RECORDS, **producer: int) -> bytes:
+    """As kafka-python makes it."""
+    builder = MemoryRecordsBuilder(magic=2, compression_type=CODECS[codec], batch_size=2**21)
+    if producer:
+        builder.set_producer_state(producer["id"], producer["epoch"], producer["sequence"], False)
+    for number, (key, value, headers) in enumerate(records):
+        assert builder.append(timestamp=1_700_000_000_000 + number, key=key, value=value, headers=headers)
+    builder.close()
+    return bytes(builder.buffer())
+
+
+def stored(batch: types_pb2.RecordBatch, base_offset: int = 0) -> types_pb2.StoredBatch:
+    """As it is read from the log."""
+    checked = check_batch(batch, max_batch_bytes=2**20)
+    found = types_pb2.StoredBatch(base_offset=base_offset, leader_epoch=3, append_time_ms=1, records=checked.payload)
+    merge_header(checked.header_bytes, into=found.header)
+    return found
+
+
+def read_by_kafka(data: bytes) -> list[tuple[object, ...]]:
+    found, records = [], MemoryRecords(data)
+    while records.has_next():
+        batch = records.next_batch()
+        assert batch.validate_crc()
+        found += [(record.offset, record.timestamp, record.key, record.value, record.headers) for record in batch]
+    return found
+
+
+EXPECTED = [(5 + n, 1_700_000_000_000 + n, *record) for n, record in enumerate(RECORDS)]
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_a_batch_is_stored_as_it_came_and_read_by_both(codec):
+    sent = batch_of(codec)
+    kept = stored(kafka.read_batch(sent), base_offset=5)
+    assert kept.records == sent[kafka.PREFIX_BYTES :]
+    assert read_by_kafka(kafka.write_batch(kept, None)) == EXPECTED
+    found = decode_records(kept.header, kept.records)
+    for record, (_, at_ms, key, value, headers) in zip(found, EXPECTED, strict=True):
+        assert (record.key if record.HasField("key") else None) == key
+        assert (record.value if record.HasField("value") else None) == value
+        assert (record.timestamp_ms, [(header.name, header.value) for header in record.headers]) == (at_ms, headers)
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_the_first_record_without_a_key_is_found(codec):
+    batch = kafka.read_batch(batch_of(codec))
+    assert first_without_key(batch.header, batch.records) == 1
+    keyed = [(b"k" * n, b"text " * n, headers) for n, (_, _, headers) in enumerate(RECORDS)]
+    batch = kafka.read_batch(batch_of(codec, records=keyed))
+    assert first_without_key(batch.header, batch.records) is None
+    batch.header.count += 1
+    with pytest.raises(CorruptBatch):
+        first_without_key(batch.header, batch.records)
+
+
+def test_a_batch_of_grpc_is_read_by_kafka():
+    made = make_batch(
+        [
+            types_pb2.Record(
+                key=key,
+                value=value,
+                timestamp_ms=1_700_000_000_000 + n,
+                headers=[types_pb2.Header(name=name, value=content) for name, content in headers],
+            )
+            for n, (key, value, headers) in enumerate(RECORDS)
+        ],
+        codec=types_pb2.CODEC_LZ4,
+    )
+    kept = stored(made, base_offset=5)
+    record_set = types_pb2.RecordSet(records=decode_records(kept.header, kept.records))
+    assert read_by_kafka(kafka.write_batch(kept, record_set)) == EXPECTED
+
+
+def test_a_producer_is_known_by_its_numbers():
+    header = kafka.read_batch(batch_of(id=7, epoch=2, sequence=40)).header
+    assert (header.producer_id, header.producer_epoch, header.first_sequence, header.count) == (7, 2, 40, 4)
+
+
+@pytest.mark.parametrize("commit", [True, False])
+def test_kafka_reads_whose_transaction_ends_and_how(commit):
+    end = transaction_end(ProducerId(7), 3, 5, 1_700_000_000_000, commit=commit)
+    found = types_pb2.StoredBatch(base_offset=9, leader_epoch=3, append_time_ms=1, records=end.payload)
+    merge_header(end.header_bytes, into=found.header)
+    batch = MemoryRecords(kafka.write_batch(found, None)).next_batch()
+    assert batch.validate_crc()
+    assert (batch.is_control_batch, batch.is_transactional, batch.producer_id, batch.producer_epoch) == (
+        True, True, 7, 3,
+    )  # fmt: skip
+    (marker,) = batch
+    assert (marker.offset, marker.commit, marker.abort) == (9, commit, not commit)
+
+
+def changed(data: bytes, at: int, value: int) -> bytes:
+    """With a byte of the payload changed, and the CRC made right again."""
+    payload = bytearray(data[kafka.PREFIX_BYTES :])
+    payload[at] = value
+    crc = kafka.crc32c(bytes(payload)).to_bytes(4, "big")
+    return data[: kafka.PREFIX_BYTES - 4] + crc + bytes(payload)
+
+
+def test_what_is_refused():
+    sent = batch_of()
+    with pytest.raises(CorruptBatch, match="CRC"):
+        kafka.read_batch(sent[:-1] + b"?")
+    with pytest.raises(InvalidArgument, match="only coordinators"):
+        kafka.read_batch(changed(sent, 1, 0x30))
+    with pytest.raises(InvalidArgument, match="codec 5"):
+        kafka.read_batch(changed(sent, 1, 5))
+    with pytest.raises(CorruptBatch, match="cut short"):
+        kafka.split_batches(sent[:30])
+    with pytest.raises(InvalidArgument, match="format 1"):
+        kafka.split_batches(sent[:16] + b"\1" + sent[17:])
+    assert kafka.split_batches(sent + sent) == [sent, sent]
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_whatever_bytes_come_are_records_or_refused(codec):
+    """Readers get an error of raftmq, and hold no more than they may, whatever a producer has sent."""
+    rng, sent = Random(codec), batch_of(codec)
+    size = len(sent) - kafka.PREFIX_BYTES
+    for _ in range(300):
+        data = sent
+        for _ in range(rng.randrange(1, 4)):
+            data = changed(data, rng.randrange(size), rng.randrange(256))
+        try:
+            batch = kafka.read_batch(data)
+            decode_records(batch.header, batch.records)
+        except RaftmqError:
+            pass
+
+
+@pytest.mark.parametrize("codec", ["gzip", "lz4", "zstd", "snappy"])
+def test_a_small_batch_that_inflates_to_gigabytes_is_refused(codec, monkeypatch):
+    monkeypatch.setattr(kafka, "RAW_SIZE_MAX", 10_000)
+    batch = kafka.read_batch(batch_of(codec, records=[(None, bytes(20_000), [])]))
+    with pytest.raises(CorruptBatch, match="inflate"):
+        decode_records(batch.header, batch.records)
+
+
+def test_what_fits_kafkas_limit_fits_here():
+    """Its default for whole batches is 1,048,588 bytes."""
+    overhead = len(batch_of(records=[(None, bytes(1_000_000), [])])) - 1_000_000
+    largest = batch_of(records=[(None, bytes(1_048_588 - overhead), [])])
+    assert len(largest) == 1_048_588
+    assert stored(kafka.read_batch(largest)).records == largest[21:]
+    with pytest.raises(MessageTooLarge, match="1048577 bytes, at most 1048576"):
+        stored(kafka.read_batch(batch_of(records=[(None, bytes(1_048_589 - overhead), [])])))
+
+
+def test_records_have_the_time_of_their_append_where_the_topic_says_so():
+    for batch in (kafka.read_batch(batch_of("lz4")), make_batch([types_pb2.Record(value=b"v", timestamp_ms=5)])):
+        found = stored(batch)
+        records = (
+            None if batch.header.codec == types_pb2.CODEC_KAFKA else open_record_set(batch.header, batch.records)[0]
+        )
+        written = kafka.write_batch(found, records, by_log=True)
+        assert {record[1] for record in read_by_kafka(written)} == {found.append_time_ms}

@@ -1,0 +1,103 @@
+"""One consumer group of Kafka's classic protocol, with a clock of its own."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftmq.protocols.kafka.classic_group import FIRST_JOIN_S, ClassicGroup, ClassicMember, State, from_log, to_log
+from raftmq.protocols.kafka.errors import ErrorCode, GroupError
+
+SESSION_S, REBALANCE_S = 10.0, 60.0
+
+
+def member(name: str, now: float = 0.0, instance: str | None = None, **protocols: bytes) -> ClassicMember:
+    subscribed = protocols or {"range": b"orders"}
+    return ClassicMember(name, instance, "client", "host", SESSION_S, REBALANCE_S, subscribed, now)
+
+
+def join(group: ClassicGroup, joining: ClassicMember, now: float) -> asyncio.Future:
+    if joining.member_id not in group.members:
+        group.promise(joining.member_id, now, SESSION_S)
+    return group.join(joining, "consumer", now)
+
+
+async def settled(group: ClassicGroup, *names: str) -> float:
+    """All have joined at 0, and the first has assigned to each its own name."""
+    joined = [join(group, member(name), 0.0) for name in names]
+    group.advance(FIRST_JOIN_S)
+    answers = [await answer for answer in joined]
+    assert [answer.leader for answer in answers] == [names[0]] * len(names)
+    shares = {name: name.encode() for name in names}
+    synced = [group.sync(name, None, group.generation, shares, 1.0) for name in reversed(names)]
+    assert not any(answer.done() for answer in synced), "not before it is safe"
+    group.release()
+    assert [await answer for answer in synced] == [name.encode() for name in reversed(names)]
+    return 1.0
+
+
+def refusal(call, *arguments) -> ErrorCode:
+    with pytest.raises(GroupError) as caught:
+        call(*arguments)
+    return caught.value.code
+
+
+async def test_a_member_that_comes_has_all_join_again():
+    group = ClassicGroup()
+    now = await settled(group, "a")
+    second = join(group, member("b"), now)
+    assert refusal(group.heartbeat, "a", None, 1, now) is ErrorCode.REBALANCE_IN_PROGRESS
+    assert not second.done()
+    first = join(group, member("a"), now)
+    assert sorted((await first).members) == [("a", None, b"orders"), ("b", None, b"orders")]
+    assert ((await first).generation, (await second).generation, (await second).members) == (2, 2, ())
+    assert refusal(group.heartbeat, "a", None, 1, now) is ErrorCode.ILLEGAL_GENERATION
+
+
+async def test_who_is_silent_or_does_not_join_again_is_left_out():
+    group = ClassicGroup()
+    now = await settled(group, "a", "b", "c")
+    group.heartbeat("a", None, 1, now + SESSION_S - 1)
+    group.heartbeat("b", None, 1, now + SESSION_S - 1)
+    now = group.deadline()
+    group.advance(now)
+    assert (group.members.keys(), group.state) == ({"a", "b"}, State.JOINING)
+    first = join(group, member("a", now), now)
+    group.members["b"].heard_at = now + REBALANCE_S
+    group.advance(now + REBALANCE_S)
+    assert ((await first).members, group.members.keys()) == ((("a", None, b"orders"),), {"a"})
+
+
+async def test_a_member_that_was_restarted_under_its_instance_id_goes_on():
+    group = ClassicGroup()
+    joined = join(group, member("old", instance="i"), 0.0)
+    group.advance(FIRST_JOIN_S)
+    group.sync("old", "i", (await joined).generation, {"old": b"share"}, 1.0)
+    group.release()
+    answer = await group.join(member("new", 2.0, instance="i"), "consumer", 2.0)
+    assert (answer.generation, answer.members) == (1, ()), "nobody joins again"
+    assert await group.sync("new", "i", 1, {}, 2.0) == b"share"
+    assert refusal(group.heartbeat, "old", "i", 1, 2.0) is ErrorCode.FENCED_INSTANCE_ID
+
+
+async def test_what_is_refused():
+    group = ClassicGroup()
+    assert refusal(group.join, member("stranger"), "consumer", 0.0) is ErrorCode.UNKNOWN_MEMBER_ID
+    now = await settled(group, "a")
+    group.promise("b", now, SESSION_S)
+    other = member("b", now, roundrobin=b"orders")
+    assert refusal(group.join, other, "consumer", now) is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
+    assert refusal(group.leave, "c", None, now) is ErrorCode.UNKNOWN_MEMBER_ID
+    group.leave("a", None, now)
+    assert (group.state, group.members) == (State.EMPTY, {})
+
+
+async def test_the_next_coordinator_reads_it_from_the_log():
+    group = ClassicGroup()
+    await settled(group, "a", "b")
+    again = from_log(to_log(group), now=100.0)
+    again.heartbeat("b", None, 1, 101.0)
+    assert await again.sync("a", None, 1, {}, 101.0) == b"a"
+    assert again.deadline() == 111.0
+    assert to_log(ClassicGroup()) is None

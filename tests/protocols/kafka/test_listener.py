@@ -1,0 +1,208 @@
+"""Requests are taken apart wherever the network has cut them, begin and are answered in order, and are read for those
+alone who are known."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+import structlog
+
+from raftmq.common.auth.permissions import Permissions
+from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.replica.resources import MemoryBudget
+from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.encoding import ITEMS_MAX, Malformed
+from raftmq.protocols.kafka.frames import CHUNK_BYTES
+from raftmq.protocols.kafka.listener import STRANGER_BYTES, KafkaListener
+from raftmq.protocols.kafka.messages import APIS
+from raftmq.protocols.kafka.request_handler import Handler
+from raftmq.protocols.kafka.sasl import LoginHandlers
+from raftmq.protocols.kafka.session import Session
+from tests.node.broker.cluster import Node, running
+
+MIB = 2**20
+
+
+def framed(data: bytes) -> bytes:
+    return struct.pack(">i", len(data)) + data
+
+
+def request(correlation: int, client: bytes, key: ApiKey = ApiKey.API_VERSIONS, body: bytes = b"") -> bytes:
+    return framed(struct.pack(">hhih", key, APIS[key].first, correlation, len(client)) + client + body)
+
+
+@asynccontextmanager
+async def listening(
+    node: Node, handlers: Mapping[ApiKey, Handler], budget: MemoryBudget | None = None
+) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """A connection to a listener of `node`."""
+    listener = KafkaListener(
+        node.calls, handlers, max_request_bytes=16 * MIB, connections_max=1, budget=budget or MemoryBudget(0),
+        counts=CallCounts(), tls=None, check=AsyncMock(),
+    )  # fmt: skip
+    reader, writer = await asyncio.open_connection("127.0.0.1", await listener.start("127.0.0.1", 0))
+    try:
+        yield reader, writer
+    finally:
+        writer.close()
+        await listener.close(0)
+
+
+async def frame(reader: asyncio.StreamReader) -> bytes:
+    (size,) = struct.unpack(">i", await reader.readexactly(4))
+    return await reader.readexactly(size)
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_requests_arrive_in_pieces(seed: int) -> None:
+    rng = Random(seed)
+    clients = [b"c" * rng.choice([0, 9, 30_000]) for _ in range(30)]
+    data = b"".join(request(number, client) for number, client in enumerate(clients))
+    async with running(1) as (node,), listening(node, {}) as (reader, writer):
+        while data:
+            size = rng.choice([1, 3, 100, CHUNK_BYTES, len(data)])
+            writer.write(data[:size])
+            data = data[size:]
+            await writer.drain()
+            await asyncio.sleep(0)
+        writer.write_eof()
+        for number in range(len(clients)):
+            assert struct.unpack_from(">i", await frame(reader)) == (number,)
+        assert await reader.read() == b"", "it closes its side, too"
+
+
+async def test_a_request_sees_what_those_before_it_have_done() -> None:
+    """But appends go on side by side: each waits for the disks."""
+    under_way: list[ApiKey] = []
+    seen: list[tuple[ApiKey, int]] = []
+    go_on = asyncio.Event()
+
+    def handler(key: ApiKey) -> Handler:
+        async def handle(_request: SimpleNamespace, _version: int, _session: Session) -> Mapping[str, Any]:
+            seen.append((key, len(under_way)))
+            under_way.append(key)
+            await go_on.wait()
+            under_way.remove(key)
+            return {}
+
+        return handle
+
+    produce, list_groups = ApiKey.PRODUCE, ApiKey.LIST_GROUPS
+    sent = [produce, produce, list_groups, list_groups, produce, produce]
+    bodies = {produce: struct.pack(">hii", 1, 0, 0), list_groups: b""}
+    async with running(1) as (node,), listening(node, {key: handler(key) for key in bodies}) as (reader, writer):
+        writer.write(b"".join(request(number, b"", key, bodies[key]) for number, key in enumerate(sent)))
+        while len(seen) < 2:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        go_on.set()
+        for number in range(len(sent)):
+            assert struct.unpack_from(">i", await frame(reader)) == (number,)
+    assert [key for key, _ in seen] == sent
+    assert [others for _, others in seen[:4]] == [0, 1, 0, 0]
+
+
+@asynccontextmanager
+async def closed() -> AsyncIterator[tuple[Node, list[str]]]:
+    """A node where each call needs a user, and what was asked of it."""
+    async with running(1) as (node,):
+        node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
+        yield node, []
+
+
+@pytest.mark.parametrize("key", [key for key in map(ApiKey, APIS) if key not in (17, 18, 36)])
+async def test_a_stranger_is_asked_to_sign_in_before_a_request_is_read(key: ApiKey) -> None:
+    handler = AsyncMock()
+    async with closed() as (node, _), listening(node, {key: handler}) as (reader, writer):
+        writer.write(request(1, b"x", key, b"\xff" * 100))  # which cannot be read
+        assert await reader.read() == b""
+    assert not handler.called
+
+
+async def test_a_stranger_has_small_requests() -> None:
+    async with closed() as (node, _), listening(node, {}) as (reader, writer):
+        writer.write(struct.pack(">i", STRANGER_BYTES + 1))
+        assert await reader.read() == b""
+
+
+async def test_what_is_announced_takes_no_memory_before_it_is_there() -> None:
+    budget = MemoryBudget(100 * MIB)
+    async with running(1) as (node,), listening(node, {}, budget) as (reader, writer):
+        writer.write(request(1, b"") + struct.pack(">i", 10 * MIB) + bytes(4_096))
+        await frame(reader)
+        while not budget.used:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        assert budget.used <= 4_096
+        writer.write(bytes(MIB))
+        while budget.used < MIB:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+        writer.close()
+        while budget.used:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+
+
+async def test_a_node_that_stops_takes_no_open_connection_for_an_error(caplog: pytest.LogCaptureFixture) -> None:
+    async with running(1) as (node,):
+        listener = KafkaListener(
+            node.calls, {}, max_request_bytes=MIB, connections_max=1, budget=MemoryBudget(0), counts=CallCounts(),
+            tls=None, check=AsyncMock(),
+        )  # fmt: skip
+        reader, writer = await asyncio.open_connection("127.0.0.1", await listener.start("127.0.0.1", 0))
+        writer.write(request(1, b"x"))
+        await frame(reader)
+        await listener.close(0)
+        assert await reader.read() == b""
+        writer.close()
+    assert [record.message for record in caplog.records if record.name == "asyncio"] == []
+
+
+async def test_clients_sign_in_after_a_handshake_of_version_0() -> None:
+    """They send what SASL says as it is. None of it is logged, whatever it is taken for."""
+    async with closed() as (node, _):
+        logins = LoginHandlers(AsyncMock(), node.calls.authenticator)
+        said: list[bytes] = []
+
+        async def authenticate(request: SimpleNamespace, version: int, session: Session) -> Mapping[str, Any]:
+            said.append(request.auth_bytes)
+            return await logins.sasl_authenticate(request, version, session)
+
+        handlers = {ApiKey.SASL_HANDSHAKE: logins.sasl_handshake, ApiKey.SASL_AUTHENTICATE: authenticate}
+        handshake = request(1, b"x", ApiKey.SASL_HANDSHAKE, struct.pack(">h", 13) + b"SCRAM-SHA-256")
+        with structlog.testing.capture_logs() as logged:
+            async with listening(node, handlers) as (reader, writer):
+                writer.write(handshake + framed(b"n,,n=ann,r=half"))
+                await frame(reader)
+                assert (await frame(reader)).startswith(b"r=half")
+                writer.write(framed(b"\0ann\0swordfish"))
+                assert await reader.read() == b"", "it is no proof"
+            async with listening(node, handlers) as (reader, writer):
+                writer.write(framed(b"\0\0\0\0\0\0swordfish\0\0\0"))
+                assert await reader.read() == b""
+    assert said == [b"n,,n=ann,r=half", b"\0ann\0swordfish"]
+    assert len(logged) == 2
+    assert "sword" not in str(logged)
+
+
+def test_the_lists_of_a_request_have_a_most_of_items() -> None:
+    """In all together: lists stand in lists."""
+    delete = APIS[ApiKey.DELETE_GROUPS]
+
+    def names(count: int) -> bytes:
+        return struct.pack(">i", count) + struct.pack(">h", 0) * count
+
+    assert len(delete.read(0, names(ITEMS_MAX), 0).groups_names) == ITEMS_MAX
+    with pytest.raises(Malformed, match="more than"):
+        delete.read(0, names(ITEMS_MAX + 1), 0)
+    topic = struct.pack(">h", 0) + struct.pack(">i", 999) + struct.pack(">iq", 0, 0) * 999
+    offsets = struct.pack(">i", 100) + topic * 100
+    with pytest.raises(Malformed, match="more than"):
+        APIS[ApiKey.DELETE_RECORDS].read(0, offsets, 0)

@@ -1,0 +1,96 @@
+"""What users without rights are told at the port for Kafka's clients: the same of what there is and of what there is
+not."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.permissions import Permissions
+from raftmq.config import parse
+from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.node.broker.view import MetadataView
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.protocols.kafka.api import ApiKey
+from raftmq.protocols.kafka.encoding import Field
+from raftmq.protocols.kafka.messages import APIS
+from raftmq.protocols.kafka.port import KafkaHandlers
+from raftmq.protocols.kafka.request_handler import SIGNING_IN
+from raftmq.protocols.kafka.sasl import LoginHandlers
+from raftmq.protocols.kafka.session import Session
+from raftmq.v1 import groups_pb2
+from tests.clock import LoopClock
+from tests.node.broker.cluster import Node, running
+from tests.node.broker.fakes import FakeQueues, image_of, topic_record
+from tests.node.broker.test_group_service import lead
+from tests.protocols.kafka.test_admin import CLUSTER
+
+THERE, CLASSIC, MISSING = "known", "classic", "missing"
+"""A topic and a group with members; a group with members of the classic protocol; nothing."""
+
+KEYS = [key for key in map(ApiKey, APIS) if key not in (ApiKey.API_VERSIONS, *SIGNING_IN)]
+
+
+def _request(fields: Sequence[Field], name: str) -> dict[str, Any]:
+    """A request that has `name` wherever there is room for a name."""
+    return {field.name: _value(field, name) for field in fields}
+
+
+def _value(field: Field, name: str) -> Any:
+    if isinstance(field.kind, tuple):
+        value: Any = SimpleNamespace(**_request(field.kind, name))
+    elif field.kind == "string":
+        value = name
+    elif field.name.endswith("_ms"):
+        value = 6_000
+    else:
+        value = 1 if field.name == "acks" else field.missing
+    return [value] if field.is_array and value != () else value
+
+
+@pytest.fixture
+async def asked(tmp_path: Path) -> Any:
+    """A function that sends a request with a name in it, and returns the answer without that name."""
+    async with running(1) as (node,):
+        handlers = _handlers(node, tmp_path)
+        admin, stranger = (_session(node, user) for user in ("admin", "stranger"))
+        await node.cluster.ensure_groups_topic(1_000)
+        await admin.call("Groups.Heartbeat", groups_pb2.HeartbeatRequest(group=THERE, member_id="m", topics=[THERE]))
+        join = _request(APIS[ApiKey.JOIN_GROUP].fields[0], CLASSIC) | {"member_id": "", "group_instance_id": None}
+        with LoopClock().hurried():  # a new group waits for more members
+            joined = await handlers.table[ApiKey.JOIN_GROUP](SimpleNamespace(**join), 1, admin)
+        assert joined is not None
+        assert "error_code" not in joined, joined
+
+        async def ask(key: ApiKey, name: str) -> str:
+            request = SimpleNamespace(**_request(APIS[key].fields[0], name))
+            return repr(await handlers.table[key](request, APIS[key].last, stranger)).replace(name, "NAME")
+
+        yield ask
+        handlers.close()
+
+
+def _handlers(node: Node, data: Path) -> KafkaHandlers:
+    lead(node)
+    node.cluster.image = image_of(topic_record("orders", [1, 2, 3]), topic_record(THERE, [4], topic_id=2))
+    node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
+    view = MetadataView(node.host, node.cluster, FakeQueues())
+    logins = cast(LoginHandlers, SimpleNamespace(sasl_handshake=None, sasl_authenticate=None))
+    config = parse(CLUSTER.replace("DATA", str(data))).node(1)
+    return KafkaHandlers(config, view, node.coordinator, lambda number: ("host", number), logins)
+
+
+def _session(node: Node, user: str) -> Session:
+    return Session(node.calls, CallCounts(), "10.0.0.1", Caller.user(user), "client")
+
+
+@pytest.mark.parametrize("key", KEYS, ids=lambda key: key.name)
+async def test_a_stranger_cannot_tell_what_there_is(asked: Any, key: ApiKey) -> None:
+    answers = {name: await asked(key, name) for name in (THERE, CLASSIC, MISSING)}
+    assert answers[THERE] == answers[CLASSIC] == answers[MISSING]

@@ -1,0 +1,116 @@
+"""Settings of topics by Kafka's names."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftmq.errors import ClusterTooOld, InvalidArgument
+from raftmq.protocols.kafka.topic_configs import describe, has_time_of_append, read, write
+from raftmq.settings import TOPIC_SETTINGS, TopicSettings
+from raftmq.v1 import admin_pb2, broker_pb2
+
+STREAMS = {"cleanup.policy": "delete", "segment.bytes": "52428800", "retention.ms": "-1"}
+
+
+def described(configs: dict[str, str], replicas: int = 3) -> dict[str, str]:
+    """What a tool finds that has created a topic with `configs`."""
+    topic = broker_pb2.TopicInfo(replication_factor=replicas, min_in_sync_replicas=replicas // 2 + 1)
+    TOPIC_SETTINGS.write(read(configs.items(), replicas), topic)
+    return {config["name"]: config["value"] for config in describe(topic)}
+
+
+@pytest.mark.parametrize(
+    "configs",
+    [
+        STREAMS,
+        {"min.insync.replicas": "1", "unclean.leader.election.enable": "false"},
+        {"min.insync.replicas": "3", "min.cleanable.dirty.ratio": "0.5", "preallocate": "true"},
+        {"leader.replication.throttled.replicas": "0:1,1:2", "compression.type": "zstd"},
+        {"cleanup.policy": "compact", "delete.retention.ms": "0", "min.cleanable.dirty.ratio": "0.01"},
+        {"cleanup.policy": "compact,delete", "retention.ms": "5", "min.compaction.lag.ms": "7"},
+        {"cleanup.policy": "delete,compact", "max.compaction.lag.ms": str(2**63 - 1)},
+        {"max.compaction.lag.ms": "9", "min.cleanable.dirty.ratio": "1.0"},
+        {"message.timestamp.type": "LogAppendTime", "message.timestamp.after.max.ms": str(2**63 - 1)},
+    ],
+)
+def test_a_tool_finds_what_it_has_set(configs: dict[str, str]) -> None:
+    assert described(configs).items() >= configs.items()
+
+
+@pytest.mark.parametrize(
+    ("text", "policy"),
+    [
+        ("compact", "compact"),
+        ("[compact]", "compact"),
+        ("delete, compact", "compact_delete"),
+        ("[compact,delete]", "compact_delete"),
+        (None, "delete"),
+    ],
+)
+def test_a_policy_as_tools_write_it(text: str | None, policy: str) -> None:
+    assert read([("cleanup.policy", text)], 3)["cleanup_policy"] == policy
+
+
+def test_what_was_kept_of_compaction_counts_once_the_topic_is_compacted() -> None:
+    before = "min.cleanable.dirty.ratio=0.1 min.compaction.lag.ms=5 segment.ms=1"
+    topic = broker_pb2.TopicInfo(replication_factor=3, kafka_settings=before)
+    found = {config["name"]: config["value"] for config in describe(topic)}
+    assert (found["min.cleanable.dirty.ratio"], found["min.compaction.lag.ms"]) == ("0.1", "5")
+    assert read([("cleanup.policy", "compact"), ("min.compaction.lag.ms", "6")], 3, before) == {
+        "cleanup_policy": "compact", "min_compaction_lag_ms": 6, "min_dirty_percent": 10,
+        "kafka_settings": "segment.ms=1",
+    }  # fmt: skip
+
+
+def test_less_than_the_majority_is_the_majority() -> None:
+    assert read([("min.insync.replicas", "2")], 5)["min_in_sync_replicas"] == 3
+    assert read([("min.insync.replicas", "2")], 3, "min.insync.replicas=1") == {
+        "min_in_sync_replicas": 2, "kafka_settings": "",
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("cleanup.policy", "compact,compact"),
+        ("cleanup.policy", ""),
+        ("min.cleanable.dirty.ratio", "50"),
+        ("max.compaction.lag.ms", "0"),
+        ("delete.retention.ms", "-1"),
+        ("unclean.leader.election.enable", "true"),
+        ("remote.storage.enable", "true"),
+        ("segment.ms", "1 preallocate=true"),
+        ("kafka_settings", "a=b"),
+    ],
+)
+def test_what_would_mislead_is_refused_by_name(name: str, value: str) -> None:
+    with pytest.raises(InvalidArgument, match=name):
+        read([(name, value)], 3)
+
+
+class Old:
+    """A cluster that is at `version`."""
+
+    def __init__(self, version: int) -> None:
+        self._version = version
+
+    async def call(self, _method: str, request: admin_pb2.CreateTopicRequest, _within_ms: int) -> dict[str, Any]:
+        given: dict[str, Any] = TOPIC_SETTINGS.given(request)
+        if TOPIC_SETTINGS.since(TopicSettings(**given)) > self._version:
+            raise ClusterTooOld("not yet")
+        return given
+
+
+async def test_what_makes_no_difference_stops_nobody_during_an_upgrade() -> None:
+    stamped = "message.timestamp.type=LogAppendTime"
+    assert has_time_of_append(stamped)
+    request = admin_pb2.CreateTopicRequest(kafka_settings="segment.ms=1", min_dirty_percent=5)
+    for version, kept in ((10, {"kafka_settings", "min_dirty_percent"}), (9, {"kafka_settings"}), (8, set())):
+        session: Any = Old(version)
+        asked = admin_pb2.CreateTopicRequest.FromString(request.SerializeToString())
+        assert (await write(session, "", asked)).keys() == kept
+    for needed in ({"kafka_settings": stamped}, {"cleanup_policy": broker_pb2.CLEANUP_POLICY_COMPACT}):
+        with pytest.raises(ClusterTooOld):
+            await write(session, "", admin_pb2.CreateTopicRequest(**needed))

@@ -1,0 +1,69 @@
+"""What tools are answered about topics."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftmq.errors import AlreadyExists, InvalidArgument, NoLeader, PreconditionFailed
+from raftmq.protocols.kafka.errors import ErrorCode
+from raftmq.protocols.kafka.topics import TopicHandlers
+from raftmq.v1 import admin_pb2, broker_pb2
+
+
+class Controller:
+    """Refuses each request for a topic, a bare one with `bare`."""
+
+    def __init__(self, bare: Exception) -> None:
+        self._bare = bare
+
+    async def call(self, _method: str, request: admin_pb2.CreateTopicRequest, _within_ms: int = 0) -> Any:
+        is_bare = request == admin_pb2.CreateTopicRequest(name=request.name, validate_only=True)
+        raise self._bare if is_bare else InvalidArgument("too many", field="partitions")
+
+
+@pytest.mark.parametrize(
+    ("value", "assignments"), [("compacted", []), ("compact", []), ("delete", [SimpleNamespace()]), ("delete", [])]
+)
+async def test_a_topic_that_exists_is_called_that_whatever_else_is_wrong(value: str, assignments: list[Any]) -> None:
+    topic = SimpleNamespace(
+        name="orders", num_partitions=1, replication_factor=3, assignments=assignments,
+        configs=[SimpleNamespace(name="cleanup.policy", value=value)],
+    )  # fmt: skip
+    handlers = TopicHandlers(lambda _: None, 3, creates=True)
+    request = SimpleNamespace(topics=[topic], timeout_ms=1, validate_only=False)
+    for bare, is_there in ((AlreadyExists("orders exists"), True), (PreconditionFailed("no room"), False)):
+        session: Any = Controller(bare)
+        (answer,) = (await handlers.create_topics(request, 5, session))["topics"]
+        assert (answer["error_code"] == ErrorCode.TOPIC_ALREADY_EXISTS) == is_there
+        assert ("no room" in answer["error_message"]) is False, "the first refusal says more"
+
+
+async def test_who_creates_a_topic_while_nobody_is_the_controller_is_to_ask_again() -> None:
+    class Nobody:
+        async def call(self, _method: str, _request: Any, _within_ms: int = 0) -> Any:
+            raise NoLeader("an election takes a second or two")
+
+    topic = SimpleNamespace(name="orders", num_partitions=1, replication_factor=3, assignments=[], configs=[])
+    request = SimpleNamespace(topics=[topic], timeout_ms=1, validate_only=False)
+    session: Any = Nobody()
+    (answer,) = (await TopicHandlers(lambda _: None, 3, creates=True).create_topics(request, 5, session))["topics"]
+    assert answer["error_code"] == ErrorCode.NOT_CONTROLLER
+
+
+async def test_a_client_is_never_told_that_there_are_no_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would ask again only after minutes."""
+    monkeypatch.setattr("raftmq.protocols.kafka.topics.LOOK_S", 0)
+    fenced, served = (broker_pb2.NodeInfo(node_id=1, fenced=is_fenced) for is_fenced in (True, False))
+    answers = [broker_pb2.GetMetadataResponse(nodes=nodes) for nodes in ([], [fenced], [fenced], [served])]
+
+    class Starting:
+        async def call(self, _method: str, _request: Any) -> Any:
+            return answers.pop(0)
+
+    handlers = TopicHandlers(lambda _: ("127.0.0.1", 9092), 3, creates=True)
+    session: Any = Starting()
+    answer = await handlers.metadata(SimpleNamespace(topics=[]), 9, session)
+    assert ([broker["node_id"] for broker in answer["brokers"]], answer["controller_id"]) == ([1], 1)

@@ -1,0 +1,149 @@
+"""Attributes as settings and messages as records, there and back; and whatever others may have written there."""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftmq import errors
+from raftmq.core.metadata.queue_groups import check_settings
+from raftmq.core.records.batch import check_records
+from raftmq.protocols.sqs import attributes, fields, records
+from raftmq.protocols.sqs.errors import Refusal, refusal_of
+from raftmq.protocols.sqs.label import Label, label_of
+from raftmq.v1 import types_pb2
+from tests.protocols.sqs.speaker import arn, redrive
+
+WORDS = st.sampled_from(
+    ["Statement", "Effect", "Allow", "maxReceiveCount", "deadLetterTargetArn", arn("q"), "redrivePermission", "byQueue",
+     "sourceQueueArns", "String", "Binary", "a", "delay_s", "moves", "texts", "true", "60"]
+) | st.text(',[{"\\a', max_size=4)  # fmt: skip
+ANY_JSON = st.recursive(
+    st.none() | st.booleans() | st.integers(-2, 2_000) | WORDS,
+    lambda inner: st.lists(inner, max_size=3) | st.dictionaries(WORDS, inner, max_size=3),
+    max_leaves=8,
+)
+
+
+def with_attributes(given: dict[str, str], *, is_fifo: bool = False) -> dict[str, str]:
+    settings, label = attributes.changed(attributes.first_settings(is_fifo=is_fifo, is_own=True), Label(), given)
+    check_settings(settings)
+    return attributes.told(settings, label_of(label.text), arn)
+
+
+def test_attributes_are_told_as_they_were_set() -> None:
+    wanted = {
+        "VisibilityTimeout": "0", "MessageRetentionPeriod": "1209600", "DelaySeconds": "900", "FifoQueue": "true",
+        "ReceiveMessageWaitTimeSeconds": "20", "MaximumMessageSize": "1024", "RedrivePolicy": redrive("dead", 1_000),
+        "ContentBasedDeduplication": "true", "DeduplicationScope": "messageGroup", "FifoThroughputLimit": "perQueue",
+        "Policy": '{"Statement": {"Effect": "Allow"}}', "SqsManagedSseEnabled": "false",
+        "RedriveAllowPolicy": '{"redrivePermission": "denyAll"}',
+    }  # fmt: skip
+    assert with_attributes(wanted, is_fifo=True) == wanted
+    assert with_attributes({"Policy": "", "RedrivePolicy": "", "FifoQueue": "False"}) == with_attributes({})
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "error"),
+    [
+        ("VisibilityTimeout", "43201", "InvalidAttributeValue"),
+        ("DelaySeconds", "٣", "InvalidAttributeValue"),
+        ("MessageRetentionPeriod", "59", "InvalidAttributeValue"),
+        ("FifoQueue", "true", "InvalidAttributeValue"),
+        ("KmsMasterKeyId", "alias/orders", "InvalidAttributeValue"),
+        ("SqsManagedSseEnabled", "true", "InvalidAttributeValue"),
+        ("Policy", '{"Statement": [{"Effect": "Allow"}, {"Effect": "Deny"}]}', "InvalidAttributeValue"),
+        ("RedriveAllowPolicy", '{"redrivePermission": "byQueue"}', "InvalidAttributeValue"),
+        ("RedrivePolicy", redrive("dead", 0), "InvalidParameterValue"),
+        ("ContentBasedDeduplication", "true", "InvalidAttributeName"),
+        ("QueueArn", arn("q"), "InvalidAttributeName"),
+    ],
+)
+def test_what_would_not_be_done_is_refused_by_name(name: str, value: str, error: str) -> None:
+    with pytest.raises(Refusal, match=name) as refusal:
+        with_attributes({name: value})
+    assert refusal.value.name == error
+
+
+@given(st.sampled_from(sorted(attributes.NAMES)), WORDS | ANY_JSON.map(json.dumps), st.booleans())
+def test_what_a_queue_tells_can_be_set_again(name: str, value: str, is_fifo: bool) -> None:
+    try:
+        told = with_attributes({name: value}, is_fifo=is_fifo)
+    except Refusal:
+        return
+    assert with_attributes(told, is_fifo=is_fifo) == told
+
+
+@given(ANY_JSON)
+def test_any_label_is_read(written: Any) -> None:
+    label = label_of(json.dumps(written))
+    assert label_of(label.text) == label
+
+
+@given(ANY_JSON)
+def test_values_are_counted_before_they_are_made_and_strings_are_not(tricky: Any) -> None:
+    text = {"first": tricky, "body": '{"a":[1],\\' * fields.VALUES_MAX}
+    assert fields.json_object(json.dumps(text)) == text
+    assert fields.json_object(json.dumps({**text, "many": [{}] * fields.VALUES_MAX})) is None
+    assert fields.json_object(json.dumps({**text, "many": [""] * 3 * fields.VALUES_MAX})) is None
+
+
+def attributes_in(record: types_pb2.Record) -> records.Attributes:
+    return records.attributes_in(record, {header.name: header.value for header in record.headers})
+
+
+def test_attributes_come_back_also_long_ones() -> None:
+    sent = {
+        "long": {"DataType": "String", "StringValue": "€" * 50_000},
+        "amqp": {"DataType": "String", "StringValue": "x"},
+        "text": {"DataType": "Binary.png", "BinaryValue": base64.b64encode(b"text").decode()},
+    }
+    record = types_pb2.Record()
+    records.add_attributes(record, records.attributes_of({"MessageAttributes": sent}))
+    check_records([record])
+    assert records.attributes_told(attributes_in(record)) == sent
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "value"),
+    [
+        ("AWS.x", "String", "x"), ("a..b", "String", "x"), ("a.", "String", "x"), ("sqs:id", "String", "x"),
+        ("raftmq-dead-letter-topic", "String", "x"), ("a", "Strings", "x"), ("a", "Number", "1e"), ("a", "String", ""),
+        ("a", "String", "\ud800"), ("a", "Binary", "ä"),
+    ],
+)  # fmt: skip
+def test_attributes_that_sqs_refuses(name: str, kind: str, value: str) -> None:
+    with pytest.raises(Refusal):
+        records.attributes_of(
+            {"MessageAttributes": {name: {"DataType": kind, "StringValue": value, "BinaryValue": value}}}
+        )
+
+
+HEADER_NAMES = st.sampled_from(["a", "", "ä", records.TYPES, records.ID, records.ORIGIN, records.SOURCE])
+
+
+@given(st.lists(st.tuples(HEADER_NAMES, st.binary(max_size=4) | ANY_JSON.map(lambda one: json.dumps(one).encode()))))
+def test_any_headers_make_a_message_that_keeps_its_id_when_it_is_moved(headers: list[tuple[str, bytes]]) -> None:
+    record = types_pb2.Record(headers=[types_pb2.Header(name=name, value=value) for name, value in headers])
+    told = records.attributes_told(found := attributes_in(record))
+    assert records.attributes_of({"MessageAttributes": told}) == found
+    known_by = records.message_id(record, dict(headers), b"here", 0, 7)
+    copy = records.moved(record, known_by)
+    assert records.message_id(copy, {one.name: one.value for one in copy.headers}, b"there", 1, 8) == known_by
+
+
+def test_attributes_are_chosen_by_name_or_beginning() -> None:
+    have: records.Attributes = dict.fromkeys(("shop", "shop.id", "size"), ("String", b"x"))
+    chosen = [list(records.Selection(asked).of(have)) for asked in (["All"], [".*"], ["shop.*"], ["size", "sh"], [""])]
+    assert chosen == [[*have], [*have], ["shop", "shop.id"], ["size"], []]
+
+
+@pytest.mark.parametrize("kind", [errors.NoLeader, errors.DeadlineExceeded, errors.QueueFull, errors.MemoryPressure])
+def test_what_may_pass_is_told_so_that_sdks_repeat_it(kind: type[errors.RaftmqError]) -> None:
+    refusal = refusal_of(kind("now"))
+    assert (refusal.status >= 500 or refusal.code == "RequestThrottled", refusal.is_senders_fault) == (True, False)

@@ -1,0 +1,51 @@
+"""Which pages of which sites may use the console's API."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
+
+from raftmq.config import parse
+from raftmq.server.console.gateway import Gateway
+
+NODE = "cluster: c\ninsecure: true\nnodes: [{id: 1, host: mq1, client_port: 1, peer_port: 2, http_port: 3, data: d}]\n"
+SAME, CROSS = {"Sec-Fetch-Site": "same-origin"}, {"Sec-Fetch-Site": "cross-site"}
+JSON = {"Content-Type": "application/json"}
+
+
+async def answered(host: str, headers: dict[str, str]) -> str:
+    """Empty: it was let in; else why not."""
+    observed: Any = SimpleNamespace(config=parse(NODE).node(1))
+
+    async def page(_request: web.Request) -> web.Response:
+        return web.Response()
+
+    request = make_mocked_request("POST", "/api/session", headers={"Host": host, **JSON, **headers})
+    return (await Gateway(observed).checked(page)(request)).text or ""
+
+
+@pytest.mark.parametrize(
+    ("host", "headers", "refused"),
+    [
+        ("mq1:3", {"Origin": "http://mq1:3"}, ""),
+        ("10.0.0.1:3", {"Origin": "http://10.0.0.1:3"}, ""),
+        ("10.0.0.1:3", {}, ""),  # a program
+        ("127.0.0.1:3", SAME | {"Origin": "https://mq.example"}, ""),  # a proxy that asks by the node's address
+        ("mq.example", SAME | {"Origin": "https://mq.example"}, ""),  # one that hands on the browser's name
+        ("mq1:3", CROSS | {"Origin": "https://mq.example"}, "another site's page"),
+        ("mq1:3", {"Sec-Fetch-Site": "same-site", "Origin": "https://mq1:3"}, "another site's page"),
+        ("mq1:3", {"Origin": "https://mq.example"}, "proxy_set_header"),  # nobody says that it is the same site
+        ("mq1:3", SAME | {"Origin": "http://evil.example"}, "proxy_set_header"),  # its name may lead to the proxy
+        ("mq1:3", SAME | {"Origin": "null"}, "proxy_set_header"),
+        ("evil.example", SAME | {"Origin": "http://evil.example"}, "does not go by the name"),
+        ("evil.example", SAME, "does not go by the name"),
+        ("mq1:3", {"Content-Type": "text/plain"}, "send application/json"),
+    ],
+)
+async def test_only_the_consoles_own_pages_are_let_in(host: str, headers: dict[str, str], refused: str) -> None:
+    said = await answered(host, headers)
+    assert refused in said if refused else not said

@@ -1,0 +1,46 @@
+"""What the metrics say that somebody is woken by, of nodes under virtual time to which it happens."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import CONTROLLER_GROUP
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.server.observe import metrics
+from raftmq.server.observe.collecting import collect
+from raftmq.server.observe.metrics import Metric
+from raftmq.server.observe.observed import NodeParts
+from tests.node.controller.nodes import Nodes, running
+
+
+def read(cluster: Nodes, node: int, metric: Metric) -> float:
+    """The sum over all series of a metric."""
+    observed = NodeParts(cluster.nodes[node].config, CallCounts(), assembly=cluster.assembly(node))
+    family = next(family for family in collect(observed).families() if f"{family.name}_total" == metric.name
+                  or family.name == metric.name)  # fmt: skip
+    return sum(sample.value for sample in family.samples)
+
+
+def test_replicas_that_cannot_be_relied_on_are_counted_where_they_are() -> None:
+    with running() as cluster:
+        group = cluster.create_topic("orders").partitions[0].group
+        node = next(number for number in cluster.nodes if number != cluster.leader())
+        assert (read(cluster, node, metrics.REPLICAS_SUSPECT), read(cluster, node, metrics.REPLICAS_HALTED)) == (0, 0)
+        cluster.until(lambda: cluster.nodes[node].lose_tail(1))
+        cluster.cut_off(node)
+        cluster.nodes[node].boot()
+        cluster.until(lambda: cluster.nodes[node].assembly is not None)
+        assert read(cluster, node, metrics.REPLICAS_SUSPECT) == 2, "it cannot know what it has forgotten"
+        cluster.network.heal_all()
+        cluster.until(lambda: read(cluster, node, metrics.REPLICAS_SUSPECT) == 0)
+        cluster.group(node, group).halt("what it holds is damaged")
+        assert read(cluster, node, metrics.REPLICAS_HALTED) == 1
+        assert read(cluster, node, metrics.REPLICA_HALTS) == 1
+
+
+def test_partitions_that_nobody_leads_are_counted_by_every_node_that_is_left() -> None:
+    with running() as cluster:
+        cluster.create_topic("orders", partitions=2)
+        left = cluster.leader(CONTROLLER_GROUP)
+        for other in cluster.others(left):
+            cluster.stop(other)
+        cluster.until(lambda: read(cluster, left, metrics.CLUSTER_LEADERLESS) == 2)
+        assert read(cluster, left, metrics.CONTROLLER_KNOWN) == 0

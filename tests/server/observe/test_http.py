@@ -1,0 +1,150 @@
+"""The http port: what it answers, and to whom it does not listen for ever."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+
+import pytest
+from aiohttp import web
+from structlog.testing import capture_logs
+
+from raftmq.server.observe import http
+from raftmq.server.observe.http import HttpServer
+from tests.server.observe.asking import ask, get
+
+
+async def page(_request: web.Request) -> web.Response:
+    return web.Response(text="well\n")
+
+
+async def broken(_request: web.Request) -> web.Response:
+    raise ValueError("swordfish")
+
+
+def serving(**pages: object) -> HttpServer:
+    application = web.Application()
+    for name, respond in {"page": page, "broken": broken, **pages}.items():
+        application.router.add_get(f"/{name}", respond)  # type: ignore[arg-type]
+    return HttpServer(application)
+
+
+@pytest.fixture
+async def server() -> AsyncIterator[HttpServer]:
+    server = serving()
+    yield server
+    await server.close()
+
+
+@pytest.mark.parametrize("wildcard", ["::", "0.0.0.0", "*"])
+async def test_a_wildcard_of_either_family_listens_to_both(wildcard: str) -> None:
+    server = HttpServer(web.Application())
+    port = await server.start(wildcard, 0)
+    families = ["127.0.0.1", "::1"] if socket.has_dualstack_ipv6() and _has_loopback_ipv6() else ["127.0.0.1"]
+    second = HttpServer(web.Application())
+    try:
+        for address in families:
+            _, writer = await asyncio.open_connection(address, port)
+            writer.close()
+        with pytest.raises(OSError, match="in use"):
+            await second.start(wildcard, port)
+    finally:
+        await second.close()
+        await server.close()
+
+
+def _has_loopback_ipv6() -> bool:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("request_", "status"),
+    [
+        (get("/page?x=1"), b"200"),
+        (b"GET /page HTTP/1.0\r\n\r\n", b"200"),  # as simple health checks ask
+        (get("/"), b"404"),
+        (get("/page/"), b"404"),
+        (get("/page", "POST"), b"405"),
+        (get("/../../etc/passwd"), b"404"),
+        (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"400"),
+        (b"\x16\x03\x01\x02\x00\xff\xfe\r\n\r\n", b"400"),
+        (get("/" + "x" * http.REQUEST_BYTES_MAX), b"400"),
+        (b"x" * (4 * http.REQUEST_BYTES_MAX), b"400"),
+    ],
+)
+async def test_status_lines(
+    server: HttpServer, caplog: pytest.LogCaptureFixture, request_: bytes, status: bytes
+) -> None:
+    port = await server.start("127.0.0.1", 0)
+    assert (await ask(port, request_)).split(b" ")[1] == status
+    assert caplog.records == []  # or anybody could fill the node's log
+    assert (await ask(port, get("/page"))).endswith(b"\r\n\r\nwell\n")
+
+
+async def test_a_page_that_fails_is_a_line_in_the_log_and_says_nothing_outside(server: HttpServer) -> None:
+    port = await server.start("127.0.0.1", 0)
+    with capture_logs() as logs:
+        answer = await ask(port, get("/broken"))
+    assert answer.startswith(b"HTTP/1.1 500 ")
+    assert b"swordfish" not in answer
+    assert [str(line["exc_info"]) for line in logs] == ["swordfish"]
+
+
+async def test_a_client_that_says_nothing_is_cut_off(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "REQUEST_TIMEOUT_S", 0.01)
+    port = await server.start("127.0.0.1", 0)
+    assert await ask(port, b"GET /page HTTP/1.1\r\n") == b""
+    monkeypatch.undo()
+    assert (await ask(port, get("/page"))).endswith(b"well\n")
+
+
+async def test_silent_connections_keep_nobody_from_being_answered(server: HttpServer) -> None:
+    """As when an orchestrator asks whether the node is well."""
+    port = await server.start("127.0.0.1", 0)
+    silent = [await asyncio.open_connection("127.0.0.1", port) for _ in range(http.CONNECTIONS_MAX)]
+    assert (await ask(port, get("/page"))).endswith(b"well\n")
+    (oldest, _), (newest, writer) = silent[0], silent[-1]
+    with contextlib.suppress(ConnectionResetError):
+        assert await oldest.read() == b""
+    writer.write(get("/page"))
+    assert (await newest.read()).endswith(b"well\n")
+    for _, writer in silent:
+        writer.close()
+
+
+async def test_a_request_too_many_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(http, "REQUESTS_MAX", 1)
+    asked, may_answer = asyncio.Event(), asyncio.Event()
+
+    async def slow(_request: web.Request) -> web.Response:
+        asked.set()
+        await may_answer.wait()
+        return web.Response(text="late\n")
+
+    server = serving(slow=slow)
+    port = await server.start("127.0.0.1", 0)
+    first = asyncio.create_task(ask(port, get("/slow")))
+    await asked.wait()
+    assert b" 503 " in await ask(port, get("/page"))
+    may_answer.set()
+    assert (await first).endswith(b"late\n")
+    await server.close()
+
+
+async def test_close_cuts_what_is_open_and_frees_the_port(server: HttpServer) -> None:
+    port = await server.start("127.0.0.1", 0)
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    assert (await ask(port, get("/page"))).endswith(b"well\n")
+    await server.close()
+    await server.close()
+    assert await reader.read() == b""
+    writer.close()
+    again = HttpServer(web.Application())
+    assert await again.start("127.0.0.1", port) == port
+    await again.close()

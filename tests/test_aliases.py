@@ -1,0 +1,43 @@
+"""The import paths of earlier releases."""
+
+import pickle
+import subprocess
+import sys
+from importlib import import_module
+
+import pytest
+
+from raftmq._aliases import ALIASES
+
+
+def test_an_old_path_names_the_same_module():
+    assert [old for old, new in ALIASES.items() if import_module(old) is not import_module(new)] == []
+
+
+def test_a_new_process_imports_by_old_paths_without_loading_a_module_twice():
+    program = """
+import raftmq.survey.types
+from raftmq.access import rules
+from raftmq.client import router
+from raftmq.records.batch import partition_for_key
+from raftmq.sim import Cluster
+from raftmq.tls import Tls
+assert Tls is raftmq.Tls
+print(raftmq.survey.types.__name__, rules.__name__, router.__name__, partition_for_key.__module__)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == [
+        "raftmq.common.health.types",
+        "raftmq.common.auth.rules",
+        "raftmq.client._net.router",
+        "raftmq.core.records.batch",
+    ]
+
+
+def test_a_class_that_an_earlier_release_has_pickled_is_found():
+    found = pickle.loads(b"craftmq.survey.types\nClusterDescription\n.")
+    assert found.__module__ == "raftmq.common.health.types"
+
+
+def test_a_module_that_never_existed_is_not_found():
+    with pytest.raises(ModuleNotFoundError):
+        import_module("raftmq.records.nothing")

@@ -1,0 +1,46 @@
+"""Short experiments on real nodes. A machine that stalls in the middle of one makes it INVALID: it has shown nothing,
+and runs again."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+
+from rich.console import Console
+
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.testing.chaos import engine
+from raftmq.testing.chaos.engine import Settings
+from raftmq.testing.chaos.experiment import Experiment, parse
+from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.verdict import Level, Verdict
+from raftmq.testing.history.history import History
+
+ATTEMPTS = 3
+SHORT = """
+name: short
+shows: the means work
+duration: {duration}
+settle: 4
+bounds: {{leader_s: 60, acknowledged_s: 60, latency_s: 60}}
+minimum: {{acknowledged: {acknowledged}}}
+cluster: {{tls: {tls}}}
+faults: {faults}
+"""
+
+
+def short(faults: str, duration: int = 10, *, acknowledged: int = 300, tls: bool = False) -> Experiment:
+    """The bounds are for a cluster that never comes back, not for a slow machine."""
+    text = SHORT.format(faults=faults, duration=duration, acknowledged=acknowledged, tls=str(tls).lower())
+    return parse(text, source="short.yml")
+
+
+async def run(plan: Experiment, folder: Path) -> tuple[Path, Verdict, History]:
+    """The folder of the run that counts, its verdict and its events."""
+    for attempt in range(1, ATTEMPTS + 1):
+        place = folder / f"run{attempt}"
+        settings = Settings(place, 1, sys.executable, LocalCluster)
+        verdict, events = await engine.run(plan, settings, View(Console(stderr=True), plan.name))
+        if verdict.level is not Level.INVALID:
+            break
+    return place, verdict, events

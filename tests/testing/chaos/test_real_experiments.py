@@ -1,0 +1,93 @@
+"""Short experiments on real nodes, with a real toxiproxy-server where there is one."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import pytest
+from rich.console import Console
+
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.testing.chaos import engine
+from raftmq.testing.chaos.engine import Settings
+from raftmq.testing.chaos.experiment import Experiment, find, load
+from raftmq.testing.chaos.live import View
+from raftmq.testing.chaos.proxies import BINARY_VARIABLE, why_missing
+from raftmq.testing.chaos.report import page
+from raftmq.testing.chaos.verdict import HISTORY_FILE, Level, Verdict, judge_folder
+from tests.testing.chaos import short_runs
+from tests.testing.chaos.short_runs import short
+
+pytestmark = pytest.mark.integration
+
+needs_proxies = pytest.mark.skipif(why_missing() is not None, reason=str(why_missing()))
+
+
+async def run(plan: Experiment, folder: Path) -> Verdict:
+    place, verdict, events = await short_runs.run(plan, folder)
+    page.write(place / "report.html", plan, verdict, events, seed=1)
+    return verdict
+
+
+@pytest.mark.slow
+async def test_the_leader_dies(tmp_path: Path) -> None:
+    verdict = await run(short("[{fault: kill, target: leader, at: 3, lasts: 3}]"), tmp_path / "run")
+    assert verdict.level is Level.PASS, verdict.reasons
+    again, _ = judge_folder(next((tmp_path / "run").iterdir()))
+    assert again == verdict
+
+
+@pytest.mark.slow
+@needs_proxies
+async def test_the_leader_of_a_closed_cluster_is_isolated(tmp_path: Path) -> None:
+    faults = "[{fault: cut, shape: isolate, target: leader, at: 3, lasts: 6}]"
+    verdict = await run(short(faults, duration=12, tls=True), tmp_path / "run")
+    assert verdict.level is Level.PASS, verdict.reasons
+    (fault,) = verdict.faults
+    assert fault["evidence"]["before"]["pongs"] == 1
+    assert fault["evidence"]["during"]["pongs"] == 0
+
+
+async def test_layers_in_the_nodes_cut_links_and_kill_at_a_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(BINARY_VARIABLE, "/nowhere/toxiproxy-server")
+    cut = "{fault: cut, shape: isolate, target: leader, at: 3, lasts: 4}"
+    die = "{fault: die, write: applied-state, where: before-write, target: follower, at: 8, lasts: 1}"
+    verdict = await run(short(f"[{cut}, {die}]"), tmp_path / "run")
+    assert verdict.level is Level.PASS, verdict.reasons
+    silent, killed = verdict.faults
+    assert silent["means"] == "message layer in the nodes"
+    assert min(silent["evidence"]["dropped"].values()) > 0
+    assert killed["evidence"]["status"] == -signal.SIGKILL
+
+
+async def test_a_cluster_that_does_not_come_up_shows_nothing(tmp_path: Path) -> None:
+    settings = Settings(tmp_path / "run", 1, "/bin/false", LocalCluster)
+    verdict, _ = await engine.run(short("[{fault: kill, at: 3}]"), settings, View(Console(stderr=True), "x"))
+    assert verdict.level is Level.INVALID
+    assert verdict.reasons[0].startswith("the cluster did not come up: ")
+
+
+async def test_what_this_machine_cannot_do_is_not_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(BINARY_VARIABLE, "/nowhere/toxiproxy-server")
+    verdict = await run(short("[{fault: cut, shape: clients, at: 3}]"), tmp_path / "run")
+    assert verdict.level is Level.UNAVAILABLE
+    assert not list((tmp_path / "run").rglob(HISTORY_FILE))
+
+
+async def test_without_its_library_a_load_is_not_begun(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftmq.testing.chaos.workloads.kafka.find_spec", lambda _: None)
+    verdict = await run(load(find("kafka-kill-leader")), tmp_path / "run")
+    assert verdict.level is Level.UNAVAILABLE
+    assert verdict.reasons == ("kafka: it needs the package confluent-kafka: pip install 'raftmq[chaos]'",)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("protocol", ["kafka", "amqp", "sqs", "sqs-fifo"])
+async def test_the_leader_dies_under_clients_of_other_brokers(tmp_path: Path, protocol: str) -> None:
+    plan = load(find(f"{protocol}-kill-leader"))
+    patient = plan.bounds.model_copy(update={"leader_s": 60, "acknowledged_s": 60, "latency_s": 60})
+    verdict = await run(plan.model_copy(update={"bounds": patient}), tmp_path / "run")
+    assert verdict.level is Level.PASS, verdict.reasons

@@ -1,0 +1,28 @@
+"""A power cut on real nodes, as it is made where nobody may mount a disk."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftmq.testing.chaos import disks, shim
+from raftmq.testing.chaos.verdict import Level
+from tests.testing.chaos import short_runs
+
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(shim.why_missing() is not None, reason=str(shim.why_missing())),
+]
+
+
+async def test_all_nodes_lose_what_they_had_not_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disks, "_needs_root", lambda: "no root")
+    plan = short_runs.short("[{fault: power-cut, target: all, at: 2, lasts: 1}]", duration=6, acknowledged=100)
+    _, verdict, _ = await short_runs.run(plan, tmp_path)
+    assert verdict.level is Level.PASS, verdict.reasons
+    (fault,) = verdict.faults
+    assert fault["means"].startswith("preloaded library")
+    taken = fault["evidence"]["bytes_taken_back_of_logs_and_others"]
+    assert set(taken) == {"1", "2", "3"}
+    assert any(logs for logs, _ in taken.values())

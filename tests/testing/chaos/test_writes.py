@@ -1,0 +1,151 @@
+"""The layer around what a node writes: the process dies at the write that was named, and at no other."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from raftmq.common.ids import Generation, LogIndex, StoreId, Term
+from raftmq.core.raft.types import HardState, Membership
+from raftmq.node.interfaces import DropReplica, PutReplica, PutState, StateKind, WriteOp
+from raftmq.node.replica import replica
+from raftmq.node.storage.memory import MemoryStore
+from raftmq.node.storage.rocks import RocksStore
+from raftmq.testing.chaos.frames import Count, Frames, Order, Write
+from raftmq.testing.chaos.wrapped import Deadly, group_of
+from tests.node.storage.build import GENERATION, GROUP, MEMBERS, NODE, mixed_log, put, put_row, replica_id, row
+
+OLD = row()
+NEXT = Generation(GENERATION + 1)
+INSTALLING, BEGIN = replica.installing_row(OLD, NEXT)
+
+
+def applied(generation: Generation = GENERATION) -> PutState:
+    return PutState(generation, StateKind.APPLIED, b"", b"17")
+
+
+def cut() -> WriteOp:
+    return mixed_log(4).cut(3)
+
+
+VOTED = replace(OLD, hard_state=HardState(Term(2), replica_id(1)))
+MOVED = (LogIndex(3), Membership(MEMBERS.voters, learners=frozenset({replica_id(4)})))
+CHANGED = replace(OLD, memberships=(*OLD.memberships, MOVED))
+INSTALLED = replace(INSTALLING, generation=NEXT, installing=None, memberships=(MOVED,), commit_index=LogIndex(9))
+
+BATCHES: list[tuple[str, Sequence[WriteOp], set[Write]]] = [
+    ("records", [put(mixed_log(4).entries)], set()),
+    ("a commit index", [PutReplica(replace(OLD, commit_index=LogIndex(2)))], set()),
+    ("a vote", [PutReplica(VOTED)], {Write.HARD_STATE}),
+    ("records and what is applied", [put(mixed_log(4).entries), applied()], {Write.APPLIED_STATE}),
+    ("entries that go", [cut(), put(mixed_log(4).entries[2:])], {Write.LOG_TRUNCATION}),
+    ("a new member", [PutReplica(CHANGED)], {Write.MEMBERSHIP_CHANGE}),
+    ("two rounds", [PutReplica(VOTED), PutReplica(replace(CHANGED, hard_state=VOTED.hard_state))],
+     {Write.HARD_STATE, Write.MEMBERSHIP_CHANGE}),
+    ("a configuration that nobody needs", [PutReplica(CHANGED), PutReplica(replace(CHANGED, memberships=(MOVED,)))],
+     {Write.MEMBERSHIP_CHANGE}),
+    ("a snapshot that begins", BEGIN, set()),
+    ("a snapshot that takes the place of a log",
+     [*BEGIN, applied(NEXT), PutReplica(INSTALLED), DropReplica(GROUP, GENERATION)], {Write.SNAPSHOT_INSTALL}),
+    ("another replica", [put_row(GROUP + 1, NEXT)], set()),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("ops", "brings"), [batch[1:] for batch in BATCHES], ids=[batch[0] for batch in BATCHES])
+def test_what_a_batch_makes_durable(ops: Sequence[WriteOp], brings: set[Write]) -> None:
+    assert {write for write in Write if group_of(write, ops, [OLD]) is not None} == brings
+    assert all(group_of(write, ops, [OLD]) == GROUP for write in brings)
+
+
+class Died(Exception):
+    """What a test sees of the end."""
+
+
+def end() -> None:
+    raise Died
+
+
+@pytest.fixture
+def cells(tmp_path: Path) -> Frames:
+    return Frames(tmp_path / "cells", create=True)
+
+
+class Node:
+    """A store with the layer around it."""
+
+    def __init__(self, cells: Frames) -> None:
+        self.store = MemoryStore(node=NODE, store_id=StoreId(7))
+        self.store.write([PutReplica(OLD)])
+        self.synced = 0
+        self._layer = Deadly(cells, end)
+
+    def write(self, *ops: WriteOp) -> None:
+        self._layer.write(self.store, ops, lambda: self.store.write(ops))
+
+    def sync(self) -> None:
+        self._layer.sync(self._sync)
+
+    def vote(self, term: int) -> None:
+        self.write(applied(), voted(term))
+        self.sync()
+
+    @property
+    def term(self) -> int:
+        return self.store.replicas()[0].hard_state.term
+
+    def _sync(self) -> None:
+        self.store.sync()
+        self.synced += 1
+
+
+def voted(term: int) -> PutReplica:
+    return put_row(term=term)
+
+
+def test_without_orders_nobody_dies(cells: Frames) -> None:
+    node = Node(cells)
+    node.write(voted(2), applied())
+    node.sync()
+    assert (node.term, node.synced, cells[Count.DIED]) == (2, 1, 0)
+
+
+@pytest.mark.parametrize(
+    ("order", "term", "synced"),
+    [(Order.DIE_BEFORE_WRITE, 2, 1), (Order.DIE_BEFORE_SYNC, 3, 1), (Order.DIE_AFTER_SYNC, 3, 2)],
+)
+def test_it_dies_at_the_second_vote_and_at_the_point_that_was_named(
+    cells: Frames, order: Order, term: int, synced: int
+) -> None:
+    node = Node(cells)
+    cells[order], cells[Order.WRITE] = 2, Write.HARD_STATE
+    node.vote(2)
+    node.write(applied())
+    with pytest.raises(Died):
+        node.vote(3)
+    assert (node.term, node.synced) == (term, synced)
+    assert (cells[Count.DIED], cells[Count.DIED_GROUP]) == (1, GROUP)
+    assert cells[order] == 0, "its next process lives"
+
+
+def test_a_real_process_dies_between_a_vote_and_its_sync(cells: Frames, tmp_path: Path) -> None:
+    cells[Order.DIE_BEFORE_SYNC], cells[Order.WRITE] = 1, Write.HARD_STATE
+    code = (
+        "from pathlib import Path\nfrom raftmq.testing.chaos import wrapped\n"
+        "from raftmq.testing.chaos.frames import SharedCounters\n"
+        "from tests.node.storage.build import *\nfrom raftmq.node.storage.rocks import RocksStore\n"
+        f"wrapped.install_writes(SharedCounters(Path({str(cells.path)!r}), create=False))\n"
+        f"store = RocksStore({str(tmp_path / 'data')!r}, node=NODE)\nstore.write([put_row()])\nstore.sync()\n"
+        "print('alive', flush=True)\nstore.write([put_row(term=2)])\nprint('too late', flush=True)"
+    )
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (-signal.SIGKILL, "alive\n"), done.stderr
+    assert cells[Count.DIED] == 1
+    store = RocksStore(tmp_path / "data", node=NODE)
+    assert [one.hard_state.term for one in store.replicas()] == [2], "the kernel still had it"
+    store.close()

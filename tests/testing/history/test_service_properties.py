@@ -1,0 +1,149 @@
+"""What experiments promise of service while faults last is judged: histories of clusters that serve nobody then."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftmq.testing.chaos import experiment
+from raftmq.testing.chaos.experiment import Experiment, schedule
+from raftmq.testing.chaos.verdict import Level, Verdict, judge
+from raftmq.testing.history.properties.bounds import Bounds
+from raftmq.testing.history.recording import of
+from tests.testing.history.events import Events, client, fault, history, machine, observe, run, send
+
+SECOND = 1_000_000
+SHIPPED = [experiment.load(path) for path in sorted((Path(__file__).parents[3] / "chaos").glob("*.yml"))]
+MOST, NONE = Bounds(unavailable_s_max=6), Bounds(elections_max=0)
+
+
+def load(until: int, *, held: tuple[int, int] = (0, 0), every: int = SECOND // 4) -> list[Events]:
+    """Records that are acknowledged after a millisecond, but for those sent in the span `held`: only at its end."""
+    parts: list[Events] = []
+    for number, t in enumerate(range(10, until, every)):
+        answered = held[1] + number if held[0] <= t < held[1] else t + 1000
+        parts.append(send(number, number + 1, t=t, until=answered, offset=number))
+    return parts
+
+
+def test_acknowledgements_that_wait_for_the_end_of_a_fault() -> None:
+    found = run("availability", *load(30 * SECOND, held=(5 * SECOND, 17 * SECOND)), fault(5 * SECOND, 17 * SECOND),
+                bounds=MOST)  # fmt: skip
+    assert found.violations == [
+        "records/0: no acknowledgement from 5.000 s to 17.000 s, within a fault: 12.0 s; 6 s are allowed"
+    ]
+
+
+def test_a_majority_that_goes_on_after_an_election() -> None:
+    found = run("availability", *load(30 * SECOND, held=(5 * SECOND, 8 * SECOND)), fault(5 * SECOND, 17 * SECOND),
+                bounds=MOST)  # fmt: skip
+    assert (found.examined, found.violations) == (1, [])
+
+
+def test_one_record_that_waits_is_enough_to_be_missed() -> None:
+    waits = send(1, 1, t=5 * SECOND, until=20 * SECOND, offset=1)
+    meanwhile = send(2, 2, t=5 * SECOND + 5, until=5 * SECOND + 9, offset=0)
+    assert run("availability", waits, meanwhile, fault(5 * SECOND, 17 * SECOND), bounds=MOST).count == 1
+
+
+def test_records_that_fail_are_missed_too() -> None:
+    refused = [send(n, n, t=n * SECOND, until=n * SECOND + 9, outcome="fail") for n in range(5, 17)]
+    assert run("availability", *refused, fault(5 * SECOND, 17 * SECOND), bounds=MOST).count == 1
+
+
+def test_nobody_waits_where_nothing_is_sent() -> None:
+    parts = (send(1, 1, t=1, until=9, offset=0), send(2, 2, t=20 * SECOND, until=20 * SECOND + 9, offset=1))
+    assert run("availability", *parts, fault(5 * SECOND, 17 * SECOND), bounds=MOST).count == 0
+
+
+def test_what_lasts_longer_than_the_fault_is_for_liveness() -> None:
+    held = load(30 * SECOND, held=(15 * SECOND, 24 * SECOND))
+    assert run("availability", *held, fault(5 * SECOND, 17 * SECOND), bounds=MOST).count == 0
+
+
+def test_acknowledgements_without_a_quorum() -> None:
+    parts = (*load(30 * SECOND), fault(5 * SECOND, 13 * SECOND))
+    least = Bounds(unavailable_s_min=4)
+    assert run("availability", *parts, bounds=least).violations == [
+        "records/0: within faults acknowledgements ceased for 0.0 s at most, not for 4 s"
+    ]
+    silent = load(30 * SECOND, held=(5 * SECOND, 13 * SECOND))
+    assert run("availability", *silent, parts[-1], bounds=least).count == 0
+
+
+def back_and_forth(until: int) -> list[Events]:
+    """Every second another leader."""
+    return [observe(1 + t % 2, t * SECOND, term=t) for t in range(1, until)]
+
+
+def test_leadership_goes_back_and_forth() -> None:
+    found = run("elections", *back_and_forth(20), fault(5 * SECOND, 10 * SECOND), bounds=Bounds(elections_max=3))
+    assert found.violations == [
+        "records/0: 6 elections while faults lasted, at 5.000 s, 6.000 s, 7.000 s, 8.000 s, 9.000 s; 3 are allowed"
+    ]
+
+
+def test_a_leader_that_stays() -> None:
+    parts = [observe(1, t * SECOND, term=7) for t in range(20)]
+    found = run("elections", *parts, fault(5 * SECOND, 10 * SECOND), bounds=NONE)
+    assert (found.examined, found.violations) == (1, [])
+
+
+def test_elections_before_and_after_the_faults_cost_nothing() -> None:
+    parts = (observe(1, SECOND, term=1), observe(2, 4 * SECOND, term=2), observe(1, 11 * SECOND, term=3))
+    assert run("elections", *parts, fault(5 * SECOND, 10 * SECOND), bounds=NONE).count == 0
+
+
+def test_terms_that_nobody_won_count() -> None:
+    parts = (observe(1, SECOND, term=1), observe(2, 9 * SECOND, term=5))
+    assert "4 elections" in run("elections", *parts, fault(5 * SECOND, 10 * SECOND), bounds=NONE).violations[0]
+
+
+@pytest.mark.parametrize(("stall", "violations"), [(50_000, 1), (600_000, 0)])
+@pytest.mark.parametrize("check", ["availability", "elections"])
+def test_a_machine_that_stalled_proves_nothing(check: str, stall: int, violations: int) -> None:
+    stalls = [machine(t * SECOND, waited=stall) for t in range(30)]
+    found = run(
+        check, *load(30 * SECOND, held=(5 * SECOND, 17 * SECOND)), *back_and_forth(20), *stalls,
+        fault(5 * SECOND, 17 * SECOND), bounds=Bounds(unavailable_s_max=6, elections_max=0),
+    )  # fmt: skip
+    assert (found.count, len(found.unclear)) == (violations, 1 - violations)
+    assert violations or found.unclear[0].endswith("it was too slow to tell")
+
+
+def test_without_a_bound_nothing_is_promised() -> None:
+    parts = (*load(30 * SECOND, held=(5 * SECOND, 17 * SECOND)), *back_and_forth(20), fault(5 * SECOND, 17 * SECOND))
+    assert run("availability", *parts).examined == run("elections", *parts).examined == 0
+
+
+def shown(plan: Experiment, *, held: bool, stall: int = 0) -> Verdict:
+    """The verdict on a run of its schedule where all goes well, but that acknowledgements wait for the longest fault to
+    end, if `held`.
+    """
+    fault_time = max(schedule(plan.faults, plan.duration, 1), key=lambda one: one.end - one.begin)
+    begin, end = round(fault_time.begin * SECOND), round(fault_time.end * SECOND)
+    parts = load(end + 10 * SECOND, held=(begin, end) if held else (0, 0))
+    observed = [observe(1, t * SECOND, term=1) for t in range(end // SECOND + 10)]
+    stalls = [machine(t * SECOND, lag=stall) for t in range(end // SECOND + 10)]
+    events = of(history(client("a"), *parts, *observed, *stalls, fault(begin, end)))
+    asked = plan.model_copy(update={"checks": ("availability",), "also": (), "minimum": experiment.Minimum(
+        acknowledged=0, polled=0, in_faults=0, faults=0)})  # fmt: skip
+    return judge(asked, events, [FIRED])
+
+
+FIRED: dict[str, Any] = {
+    "fault": 0, "name": "x", "injected_s": 0.1, "healed_s": 0.2, "fired": True, "violation": "", "evidence": {},
+}  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    "plan", [one for one in SHIPPED if one.bounds.unavailable_s_max is not None], ids=lambda plan: plan.name
+)
+def test_an_experiment_fails_whose_cluster_goes_on_only_after_the_fault(plan: Experiment) -> None:
+    assert shown(plan, held=False).level is Level.PASS
+    found = shown(plan, held=True)
+    assert found.level is Level.FAIL
+    assert found.reasons[0].startswith("availability: records/0: no acknowledgement from")
+    assert shown(plan, held=True, stall=SECOND).level is Level.INVALID

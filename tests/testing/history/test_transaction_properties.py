@@ -1,0 +1,58 @@
+"""Transactions in histories: whole, absent, or told."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.testing.history.events import run
+
+
+def history(outcome: str, *readable: int) -> list[dict[str, Any]]:
+    """One transaction of the values 1 and 2, which were stored, and 3, which is in doubt. `readable`: at the end."""
+    lines: list[dict[str, Any]] = [{"f": "client", "client": "user", "idempotent": True}]
+    for value in (1, 2, 3):
+        lines += [
+            {"f": "send", "type": "invoke", "op": value, "client": "user", "partition": "t/0", "values": [value]},
+            {"f": "send", "type": outcome, "op": value},
+        ]
+    lines.append(
+        {
+            "f": "transaction",
+            "type": outcome,
+            "name": "user 1",
+            "partitions": ["t/0"],
+            "stored": [1, 2],
+            "in_doubt": [3],
+        }
+    )
+    lines += [
+        {"f": "final", "partition": "t/0", "offset": 2 * value, "epoch": 1, "values": [value]} for value in readable
+    ]
+    lines.append({"f": "end", "partition": "t/0", "start": 0, "high_watermark": 9})
+    return [{"t": at} | line for at, line in enumerate(lines)]
+
+
+@pytest.mark.parametrize(
+    ("outcome", "readable", "problem"),
+    [
+        ("ok", (1, 2), None),
+        ("ok", (1,), "was committed, and lacks"),
+        ("fail", (), None),
+        ("fail", (2,), "was not committed, and"),
+        ("info", (1, 2, 3), None),
+        ("info", (), None),
+        ("info", (2, 3), "can be read, and"),
+    ],
+)
+def test_a_transaction_counts_as_a_whole_or_not_at_all(
+    outcome: str, readable: tuple[int, ...], problem: str | None
+) -> None:
+    found = run("transaction-atomicity", history(outcome, *readable))
+    assert found.examined == 1
+    assert [problem in text for text in found.violations] == ([] if problem is None else [True])
+
+
+def test_the_end_of_a_transaction_is_no_record_that_is_missing() -> None:
+    assert run("replicas-equal", history("ok", 1, 2)).violations == []

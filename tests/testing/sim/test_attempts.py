@@ -1,0 +1,33 @@
+"""What a worker is told of how often a message was handed out: so often did somebody have it in hand."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.client import Client
+from raftmq.testing.sim import Cluster
+
+PARTITIONS, MESSAGES = 4, 60
+
+
+async def work(client: Client, prefetch: int) -> list[int]:
+    """The attempts of all messages, in turn."""
+    attempts: list[int] = []
+    async with client:
+        async with client.producer("orders") as producer:
+            for number in range(MESSAGES):
+                await producer.send(b"%d" % number, partition=number % PARTITIONS)
+        async with client.queue("orders", "billing", prefetch=prefetch) as worker:
+            async for message in worker:
+                async with message:
+                    attempts.append(message.attempt)
+                if len(attempts) == MESSAGES:
+                    break
+    return attempts
+
+
+@pytest.mark.parametrize("prefetch", [1, 5])
+def test_no_partition_hands_out_what_the_worker_has_no_room_for(prefetch: int) -> None:
+    with Cluster(seed=5) as cluster:
+        cluster.create_topic("orders", partitions=PARTITIONS)
+        assert cluster.run(work(cluster.client(), prefetch)) == [1] * MESSAGES

@@ -1,0 +1,76 @@
+"""One seed is one run: twice in a process, and in other processes whatever Python's hash seed is."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from functools import cache
+
+import pytest
+
+from raftmq.client.types import RecordReceipt
+from raftmq.testing.sim.exhaustive import small_plan
+from raftmq.testing.sim.oracle import Oracle, Send
+from raftmq.testing.sim.plan import draw
+from raftmq.testing.sim.queue_workers import QueueWorkers
+from raftmq.testing.sim.simulation import Result, run_plan, run_seed
+
+QUEUES = 4
+"""Workers of two groups, one of which is ordered by key."""
+PROGRAM = "from raftmq.testing.sim.simulation import run_seed; print(run_seed({seed}).digest)"
+
+
+@cache
+def run_of(seed: int) -> Result:
+    """The first run of a seed, which the tests compare others with."""
+    return run_seed(seed)
+
+
+@pytest.mark.parametrize("seed", [1, 12, QUEUES])
+def test_a_seed_replays_bit_for_bit_in_one_process(seed: int) -> None:
+    first, second = run_of(seed), run_seed(seed)
+    assert first.events > 500
+    assert (first.digest, first.events, first.states) == (second.digest, second.events, second.states)
+
+
+@pytest.mark.parametrize("seed", [12, QUEUES])
+def test_a_seed_replays_bit_for_bit_under_any_hash_seed(seed: int) -> None:
+    digests = {run_of(seed).digest}
+    for hash_seed in ("0", "4242"):
+        done = subprocess.run(
+            [sys.executable, "-c", PROGRAM.format(seed=seed)],
+            env={**os.environ, "PYTHONHASHSEED": hash_seed}, capture_output=True, text=True, check=True,
+        )  # fmt: skip
+        digests.add(done.stdout.strip())
+    assert len(digests) == 1
+
+
+def test_other_seeds_are_other_runs() -> None:
+    assert run_of(1).digest != run_of(12).digest
+
+
+def test_other_contents_are_another_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    digests = set()
+    for header in (b"x", b"y"):
+        monkeypatch.setattr(
+            QueueWorkers, "dress", lambda self, topic, rng, header=header: {"headers": (("h", header),)}
+        )
+        digests.add(run_plan(small_plan(1)).digest)
+    assert len(digests) == 2
+
+
+def test_what_clients_were_told_is_part_of_a_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    before = run_plan(small_plan(1)).digest
+    sent = Oracle.sent
+
+    def sending(self: Oracle, send: Send, receipt: RecordReceipt) -> None:
+        sent(self, send, receipt)
+        send.log_index += 1
+
+    monkeypatch.setattr(Oracle, "sent", sending)
+    assert run_plan(small_plan(1)).digest != before
+
+
+def test_a_plan_is_drawn_alike_every_time() -> None:
+    assert [str(draw(seed)) for seed in range(50)] == [str(draw(seed)) for seed in range(50)]

@@ -1,0 +1,89 @@
+"""What a run writes down of a consumer group, and what the properties say of it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import count
+
+import pytest
+
+from raftmq.testing.history.history import Group, History
+from raftmq.testing.history.properties.groups import (
+    group_delivered,
+    group_fencing,
+    group_offsets,
+    group_owners,
+    group_progress,
+)
+from raftmq.testing.sim.groups import GroupHistory
+from raftmq.testing.sim.oracle import Answer, Partition
+
+P = Partition("t0", 0)
+
+
+@pytest.fixture
+def told() -> History:
+    return History(groups={"readers": Group("readers")})
+
+
+@pytest.fixture
+def history(told: History) -> GroupHistory:
+    """Of a group that begins at offset 7 at most."""
+    return GroupHistory(told.groups["readers"], count().__next__, Counter(), lambda *_: None, lambda _: 7, True)
+
+
+def test_of_two_commits_at_a_time_the_higher_one_stays(history: GroupHistory, told: History) -> None:
+    (low,), (high,) = (history.committing("a", 1, {P: offset}) for offset in (5, 10))
+    history.committed(high, Answer.OK)
+    history.committed(low, Answer.OK)
+    history.answered(history.asking(), [P], {P: 10})
+    assert not group_offsets(told).count
+    assert not group_progress(told).count
+    history.answered(history.asking(), [P], {P: 5})
+    assert "told 5 at" in group_progress(told).violations[0]
+
+
+def test_a_question_says_nothing_of_partitions_that_it_was_not_about(history: GroupHistory, told: History) -> None:
+    (commit,) = history.committing("a", 1, {P: 5})
+    history.committed(commit, Answer.OK)
+    history.answered(history.asking(), [Partition("t0", 1)], {})
+    assert not group_offsets(told).count
+    history.answered(history.asking(), [P], {})
+    assert "told nothing" in group_offsets(told).violations[0]
+
+
+def test_a_group_begins_once_and_skips_nothing_from_there_on(history: GroupHistory, told: History) -> None:
+    def violations() -> list[str]:
+        return [said.partition(" at ")[0] for said in group_delivered(told).violations]
+
+    history.committing("a", 1, {P: 8}, starts={P})
+    assert violations() == ["readers, t0/0: a commits 8"]
+    history.committing("a", 1, {P: 5}, starts={P})
+    history.processed("a", P, 5)
+    history.committing("a", 1, {P: 6})
+    assert len(violations()) == 1
+    history.committing("a", 1, {P: 7})
+    assert violations()[1:] == ["readers, t0/0: a commits 7"]
+    history.committing("b", 2, {P: 7}, starts={P})
+    assert violations()[2:] == ["readers, t0/0: b commits 7"]
+
+
+def test_who_is_told_late_of_a_partition_takes_it_from_nobody(history: GroupHistory, told: History) -> None:
+    history.owns("b", 3, P)
+    history.owns("a", 2, P)
+    history.given("b", P, 0)
+    assert not group_owners(told).count
+    history.given("a", P, 0)
+    assert "a is given records" in group_owners(told).violations[0]
+
+
+def test_who_is_no_member_may_commit_what_it_had_done_while_there_are_none(
+    history: GroupHistory, told: History
+) -> None:
+    history.owns("a", 3, P)
+    (after_all,) = history.committing("", 0, {P: 5})
+    history.committed(after_all, Answer.OK)
+    assert not group_fencing(told).count
+    (fenced,) = history.committing("b", 2, {P: 6})
+    history.committed(fenced, Answer.OK)
+    assert "though a had the partition" in group_fencing(told).violations[0]

@@ -1,0 +1,205 @@
+"""Python's workers with several messages of one key in a lease, and messages by one call. On simulated nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from random import Random
+from typing import Any
+
+import pytest
+
+import raftmq
+from raftmq.client import Client
+from raftmq.client._queue.settling import Settler
+from raftmq.errors import LeaseExpired
+from raftmq.testing.sim import Cluster
+from raftmq.v1 import queue_pb2
+from tests.testing.sim.test_billing import disturb
+
+Handle = Callable[[raftmq.QueueMessage], Awaitable[None]]
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with Cluster(nodes=3, seed=3) as made:
+        made.create_topic("orders")
+        yield made
+
+
+async def fill(client: Client, keys: str, **settings: Any) -> None:
+    """A message for each letter, which is its key."""
+    rules = raftmq.QueueSettings(**{"ordered_by_key": True, "backoff_first_ms": 50, "attempts_max": 0} | settings)
+    await client.queues.set_group("orders", "g", rules)
+    async with client.producer("orders") as producer:
+        await producer.send_batch([raftmq.NewRecord(b"", key.encode()) for key in keys], partition=0)
+
+
+async def work(client: Client, handle: Handle, key_run_max: int = 10, concurrency: int = 4) -> None:
+    """Until nothing is left but what is parked."""
+    stop = asyncio.Event()
+    async with client.queue("orders", "g", key_run_max=key_run_max, prefetch=100) as worker:
+        running = asyncio.create_task(worker.run(handle, concurrency=concurrency, stop=stop))
+        while True:
+            with suppress(raftmq.RaftmqError):
+                _, (counts,) = await client.queues.describe_group("orders", "g")
+                if counts.backlog == counts.parked:
+                    break
+            await asyncio.sleep(0.02)
+        stop.set()
+        await running
+
+
+def handled(cluster: Cluster, keys: str, handle: Handle | None = None, **settings: Any) -> list[tuple[int, int]]:
+    """Offset and attempt of what the program is given."""
+    given: list[tuple[int, int]] = []
+
+    async def noting(message: raftmq.QueueMessage) -> None:
+        given.append((message.offset, message.attempt))
+        if handle is not None:
+            await handle(message)
+
+    async def whole(client: Client) -> None:
+        async with client:
+            await fill(client, keys, **settings)
+            await work(client, noting)
+
+    cluster.run(whole(cluster.client()))
+    return given
+
+
+def test_one_key_takes_a_fraction_of_the_time_and_is_never_worked_on_twice_at_once(cluster: Cluster) -> None:
+    given, took = list[int](), list[float]()
+
+    async def handle(message: raftmq.QueueMessage) -> None:
+        given.append(message.offset)
+        await asyncio.sleep(0)
+        given.append(message.offset)
+
+    async def timed(client: Client, key_run_max: int) -> None:
+        async with client:
+            await fill(client, "a" * 100)
+            began = cluster.now
+            await work(client, handle, key_run_max)
+            took.append(cluster.now - began)
+
+    for key_run_max in (1, 50):
+        cluster.run(timed(cluster.client(), key_run_max))
+    assert given == sorted([*range(200)] * 2)
+    assert took[1] < took[0] / 4
+
+
+async def fails(message: raftmq.QueueMessage) -> None:
+    raise ValueError("as planned")
+
+
+async def gives_up_its_lease(message: raftmq.QueueMessage) -> None:
+    await message.extend(0, alone=True)
+
+
+async def is_handed_on(message: raftmq.QueueMessage) -> None:
+    message.settled()
+
+
+@pytest.mark.parametrize("failure", [fails, raftmq.QueueMessage.release, gives_up_its_lease, is_handed_on])
+def test_nothing_overtakes_a_message_that_comes_again(cluster: Cluster, failure: Handle) -> None:
+    async def handle(message: raftmq.QueueMessage) -> None:
+        if (message.offset, message.attempt) == (1, 1):
+            await failure(message)
+
+    assert handled(cluster, "aaaa", handle, lease_ms=2_000) == [(0, 1), (1, 1), (1, 2), (2, 1), (3, 1)]
+
+
+def test_a_key_goes_on_behind_a_message_that_is_parked_or_slow(cluster: Cluster) -> None:
+    async def handle(message: raftmq.QueueMessage) -> None:
+        if message.offset == 1:
+            await message.park("as planned")
+        await asyncio.sleep(3 if message.offset == 2 else 0)
+
+    assert handled(cluster, "aaaaa", handle) == [(offset, 1) for offset in range(5)]
+
+
+@pytest.mark.parametrize("by_itself", [False, True])
+def test_nothing_is_done_behind_an_acknowledgement_that_fails(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, by_itself: bool
+) -> None:
+    """The program has had the later ones by then. All of them come again."""
+    call, lost = Settler._call, list[Any]()
+
+    async def losing(self: Settler, select: Any, request: Any) -> Any:
+        if isinstance(request, queue_pb2.AckRequest) and not lost:
+            lost.append(request)
+            await asyncio.sleep(0.5)
+            raise raftmq.errors.Unavailable("as planned")
+        return await call(self, select, request)
+
+    async def handle(message: raftmq.QueueMessage) -> None:
+        await asyncio.sleep(0.01)
+        if by_itself and (message.offset, message.attempt) == (2, 1):
+            with pytest.raises(LeaseExpired, match="an earlier message of its key"):
+                await message.ack()
+
+    monkeypatch.setattr(Settler, "_call", losing)
+    monkeypatch.setattr(Settler, "take_acks", lambda _: [])
+    assert [offset for offset, _ in handled(cluster, "aaa", handle, lease_ms=2_000)] == [0, 1, 2, 0, 1, 2]
+
+
+def test_a_loop_gets_the_next_of_a_key_when_it_has_settled_the_one_before(cluster: Cluster) -> None:
+    async def whole(client: Client) -> None:
+        async with client:
+            await fill(client, "aaab")
+            async with client.queue("orders", "g", key_run_max=10, prefetch=10) as worker:
+                first, other = await anext(worker), await anext(worker)
+                assert (first.offset, other.offset, await worker.get(100)) == (0, 3, None)
+                await first.ack()
+                second = await anext(worker)
+                await second.ack()
+                await other.ack()
+            assert second.first_delivery_time_ms == first.first_delivery_time_ms is not None
+            (last,) = await client.queues.receive("orders", "g")
+            assert (last.offset, last.attempt) == (2, 1), "it was given back unseen"
+
+    cluster.run(whole(cluster.client()))
+
+
+def test_the_last_work_on_each_message_is_in_order_while_nodes_fail(cluster: Cluster) -> None:
+    keys, rng, given = "ab" * 150, Random(5), list[int]()
+
+    async def handle(message: raftmq.QueueMessage) -> None:
+        await asyncio.sleep(0.1 * rng.random())
+        assert rng.random() > 0.05, "as planned"
+        given.append(message.offset)
+
+    async def whole(client: Client, *, fills: bool = False) -> None:
+        async with client:
+            await (fill(client, keys, lease_ms=1_000, late_acks=True) if fills else work(client, handle))
+
+    cluster.run(whole(cluster.client(), fills=True))
+    working = [cluster.spawn(whole(cluster.client())) for _ in range(2)]
+    for _ in range(4):
+        disturb(cluster, rng)
+    for worker in working:
+        cluster.wait(worker, limit_s=120)
+    last = list(dict.fromkeys(reversed(given)))[::-1]
+    for key in (0, 1):
+        assert [offset for offset in last if offset % 2 == key] == list(range(key, len(keys), 2))
+
+
+def test_one_call_takes_messages_of_several_partitions_that_are_settled_late_by_their_tokens(cluster: Cluster) -> None:
+    cluster.create_topic("wide", partitions=9)
+
+    async def whole(client: Client) -> None:
+        async with client, client.producer("wide") as producer:
+            await client.queues.set_group("wide", "g", raftmq.QueueSettings(late_acks=True))
+            for partition in range(9):
+                await producer.send(b"%d" % partition, partition=partition)
+            messages = await client.queues.receive("wide", "g", 9, lease_ms=100)
+            assert len(messages) >= 3
+            assert all(message.value == b"%d" % message.partition for message in messages)
+            await asyncio.sleep(2)
+            assert not (await client.queues.settle("wide", "g", [one.token for one in messages], "ack")).refused
+            _, counts = await client.queues.describe_group("wide", "g")
+            assert sum(one.done for one in counts) == len(messages)
+
+    cluster.run(whole(cluster.client()))

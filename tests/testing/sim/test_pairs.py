@@ -1,0 +1,81 @@
+"""Seeds use every pair of features on one topic, unless raftmq rejects the pair."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+
+from raftmq.testing.sim.pairs import features, run
+from raftmq.testing.sim.pairs.features import PAIR_STATES, Feature, pair_state, pairs_of
+from raftmq.testing.sim.pairs.plan import PairPlan
+from raftmq.testing.sim.plan import Plan, draw
+from raftmq.testing.sim.simulation import run_plan, run_seed
+from tests.mutants import backups, compaction, queues
+
+SEEDS = 600
+RUNS_MAX = 40
+
+
+def drawn_pairs() -> dict[int, set[str]]:
+    """Return the pairs that each pair seed draws."""
+    plans = {seed: draw(seed).pairs for seed in range(SEEDS)}
+    return {seed: set(map(pair_state, pairs_of(plan.features))) for seed, plan in plans.items() if plan is not None}
+
+
+def test_every_pair_acts_in_a_run_or_is_rejected() -> None:
+    """A run reports a pair only if it saw the effects of both features, or the error that rejects them."""
+    missing, seeds = set(PAIR_STATES), drawn_pairs()
+    for _ in range(RUNS_MAX):
+        seed = max(seeds, key=lambda seed: len(seeds[seed] & missing))
+        if not seeds.pop(seed) & missing:
+            break
+        result = run_seed(seed)
+        assert result.passed, result.story()
+        missing -= set(+result.states)
+    assert sorted(missing) == []
+
+
+def plan_with(seed: int, *chosen: Feature) -> Plan:
+    """Return a short run with busy clients and no faults."""
+    pairs = PairPlan(chosen, keys=8, pause_ms=40.0)
+    return Plan(seed, nodes=1, replication_factor=1, heartbeat_ms=100, election_ms=1_000, safety=600_000, pairs=pairs)
+
+
+def test_a_pair_is_not_reported_if_one_of_its_features_had_no_effect() -> None:
+    """Schedules need a queue group, which this run lacks."""
+    result = run_plan(plan_with(0, features.COMPACT, features.CONSUMER_GROUP, features.SCHEDULES))
+    assert result.passed, result.story()
+    assert [state for state in PAIR_STATES if result.states[state]] == ["pair exercised: compact + consumer group"]
+
+
+def test_a_run_with_a_backup_is_deterministic() -> None:
+    first, second = (run_plan(plan_with(0, features.TRANSACTIONS, features.BACKUP)) for _ in range(2))
+    assert first.states["records restored"]
+    assert (first.digest, first.states) == (second.digest, second.states)
+
+
+@pytest.mark.parametrize(
+    ("bug", "chosen", "finding"),
+    [
+        (compaction.acks_remove_compacted_keys, (features.COMPACT, features.QUEUE_DELETE_ON_ACK), "P3"),
+        (compaction.tombstones_of_moved_keys_expire, (features.COMPACT, features.ADDED_PARTITIONS), "P4"),
+        (compaction.newest_batch_never_compacted, (features.COMPACT,), "P8 progress: compaction"),
+        (
+            compaction.aborted_records_count_as_depth,
+            (features.TRANSACTIONS, features.CONSUMER_GROUP, features.DEPTH_LIMIT),
+            "P8 progress: partition",
+        ),
+        (queues.late_ack_of_another_group, (features.QUEUE_LOG, features.RECREATION), "P6"),
+        (backups.backup_without_consistent_cut, (features.TRANSACTIONS, features.BACKUP), "P2"),
+    ],
+)
+def test_a_known_bug_is_caught(
+    bug: Callable[[pytest.MonkeyPatch], None],
+    chosen: tuple[Feature, ...],
+    finding: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    bug(monkeypatch)
+    monkeypatch.setattr(run, "LIMIT_MICROS", 10_000_000)
+    assert any(run_plan(plan_with(seed, *chosen)).error.startswith(finding) for seed in range(8))

@@ -1,0 +1,41 @@
+"""Fewer faults, same failure."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftmq.core.raft.core import Core
+from raftmq.testing.sim import batch as module
+from raftmq.testing.sim.batch import shrink
+from raftmq.testing.sim.plan import Plan, draw
+from raftmq.testing.sim.simulation import Result
+
+SEED = next(seed for seed in range(1000) if len(draw(seed).steps) >= 15)
+
+
+def test_what_is_left_are_the_faults_that_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A run that fails whenever two certain faults of many happen, whatever else does."""
+    steps = draw(SEED).steps
+    guilty = [steps[3], steps[-2]]
+
+    def run_plan(plan: Plan) -> Result:
+        fails = all(step in plan.steps for step in guilty)
+        return Result(plan.seed, "", 0, 0, "both happened" if fails else "")
+
+    monkeypatch.setattr(module, "run_plan", run_plan)
+    runs: list[int] = []
+    plan, result = shrink(SEED, lambda left, run: runs.append(run))
+    assert (plan.steps, result.error) == (guilty, "both happened")
+    assert runs[-1] <= 200
+
+
+def test_a_failure_that_needs_no_fault_is_left_without_any(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Core, "send_after_persist", Core.send_now)
+    plan, result = shrink(SEED)
+    assert plan.steps == []
+    assert "R9" in result.error
+
+
+def test_a_seed_that_passes_cannot_be_shrunk() -> None:
+    with pytest.raises(ValueError, match="does not fail"):
+        shrink(1)

@@ -1,0 +1,89 @@
+"""What clients are told of topics, what nodes tell of leaders, and by which name processes go: with bugs put back, the
+simulation says so."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftmq.common.ids import BootCount
+from raftmq.errors import Outcome, UnknownTopic
+from raftmq.node.controller.controller import Controller
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.storage import memory
+from raftmq.testing.sim.exhaustive import small_plan
+from raftmq.testing.sim.plan import Step
+from raftmq.testing.sim.simulation import Result, run_plan
+from tests.testing.sim import expect_clean
+
+Patch = pytest.MonkeyPatch
+
+
+def run(seed: int) -> Result:
+    """Topics come and go; a node dies and returns, and the others elect another leader."""
+    steps = [Step(300_000 + 900_000 * number, "kill", 200_000, (number, 0, 0)) for number in range(3)]
+    return run_plan(replace(small_plan(seed), churn=True, safety=3_000_000, steps=steps))
+
+
+def delete_nothing(patch: Patch) -> None:
+    """Whoever wants a topic deleted is told that it is."""
+
+    async def deleting(self: Controller, name: str, timeout_ms: int) -> None:
+        if name not in self.image.topics:
+            raise UnknownTopic("there is none", field="name")
+
+    patch.setattr(Controller, "delete_topic", deleting)
+
+
+def deny_a_deletion(patch: Patch) -> None:
+    """A topic is deleted, and its client is told that it surely is not."""
+    delete = Controller.delete_topic
+
+    async def deleting(self: Controller, name: str, timeout_ms: int) -> None:
+        await delete(self, name, timeout_ms)
+        raise UnknownTopic("there is none", field="name", outcome=Outcome.NOT_APPLIED)
+
+    patch.setattr(Controller, "delete_topic", deleting)
+
+
+def tell_older_terms(patch: Patch) -> None:
+    """Now and then a node tells who led before."""
+    leader_of = LocalPartitions.leader_of
+    older: dict[Any, Any] = {}
+
+    def telling(self: LocalPartitions, group_id: Any) -> Any:
+        told = leader_of(self, group_id)
+        if told is None:
+            return older.get((id(self), group_id))
+        older.setdefault((id(self), group_id), told)
+        return told
+
+    patch.setattr(LocalPartitions, "leader_of", telling)
+
+
+def count_no_starts(patch: Patch) -> None:
+    """A node's second start on a disk is its first again."""
+    patch.setattr(memory, "next_boot", lambda mark, boot: BootCount(1))
+
+
+BUGS: list[tuple[Callable[[Patch], None], str]] = [
+    (delete_nothing, "C2"),
+    (deny_a_deletion, "C2"),
+    (tell_older_terms, "C4"),
+    (count_no_starts, "C6"),
+]
+
+
+def test_nothing_is_wrong_without_them() -> None:
+    results = [run(seed) for seed in range(2)]
+    expect_clean(results)
+    assert all(result.states["topics deleted"] for result in results)
+
+
+@pytest.mark.parametrize(("bug", "caught_by"), BUGS, ids=[bug.__name__ for bug, _ in BUGS])
+def test_a_bug_that_is_put_back_is_caught(bug: Callable[[Patch], None], caught_by: str, monkeypatch: Patch) -> None:
+    bug(monkeypatch)
+    assert any(caught_by in run(seed).error for seed in range(3))
