@@ -17,7 +17,7 @@ from raftmq.cli.commands.bench.queue import QueueBenchmark
 from raftmq.cli.runtime import DEFAULT_CONFIG, Target
 from raftmq.client import Acks
 from tests.cli.conftest import Command
-from tests.cli.test_bench_loads import FLOORS
+from tests.support.cli.bench_loads import FLOORS
 
 OK, FAILED, USAGE = range(3)
 CERTAIN = {"worked on: counted", "held: counted", "scheduled: all delivered", "committed: the last one holds"}

@@ -15,7 +15,6 @@ import pytest
 from raftmq.cli.commands.bench import consume, end_to_end, failover, idle, latency, produce, restart, soak
 from raftmq.cli.commands.bench.cluster import BenchCluster, bench_cluster, configuration, counted
 from raftmq.cli.commands.bench.failover import Kill, Victim
-from raftmq.cli.commands.bench.floor import Floors
 from raftmq.cli.commands.bench.latency import OneByOne
 from raftmq.cli.commands.bench.loads import Consume, Produce, Produced, Setting, together
 from raftmq.cli.commands.bench.plain import CALLERS, HANDED_IN, PlainProgram
@@ -26,12 +25,10 @@ from raftmq.cli.runtime import DEFAULT_CONFIG, Target
 from raftmq.client import Acks
 from raftmq.client._net import convert
 from raftmq.errors import InvalidArgument, Outcome, Unavailable
-from raftmq.testing.history.statistics import Percentiles, Sample
+from raftmq.testing.history.statistics import Sample
 from tests.cli.repeating import Repeat
 from tests.client.fake_broker import FakeCluster, Fault
-
-NOTHING = Percentiles(0.001, 0.001, 0.001, 0.001)
-FLOORS = Floors(NOTHING, 1000, 1000, 1000, NOTHING, NOTHING)
+from tests.support.cli.bench_loads import FLOORS
 
 
 class AtOnce(Signals):

@@ -18,8 +18,8 @@ from raftmq.client._consume.membership import Partition
 from raftmq.client.group_consumer import GroupConsumer
 from tests.cli.conftest import Command, Ended, against
 from tests.integration.clusters import Spare
-from tests.integration.test_observe import CLOCK
 from tests.integration.workload import until
+from tests.support.integration.observe import CLOCK
 
 OK, FAILED, USAGE, REFUSED = 0, 1, 2, 4
 PATIENCE_MS = "60000"

@@ -6,8 +6,6 @@ import asyncio
 import inspect
 import sys
 import threading
-from collections.abc import Callable
-from typing import TypeVar
 
 import pytest
 
@@ -18,19 +16,9 @@ from raftmq.client._blocking import parts
 from raftmq.client.blocking import BlockingClient
 from raftmq.errors import Outcome, RaftmqError
 from tests.client.fake_broker import FakeCluster, Fault
+from tests.support.client.blocking import program
 
-T = TypeVar("T")
 End = raftmq.RecordReceipt | RaftmqError
-
-
-async def program(cluster: FakeCluster, work: Callable[[BlockingClient], T]) -> T:
-    """Run `work` in a thread, as a program without a loop would."""
-
-    def main() -> T:
-        with raftmq.blocking.connect(cluster.addresses) as client:
-            return work(client)
-
-    return await asyncio.to_thread(main)
 
 
 async def test_send_and_receive(cluster: FakeCluster) -> None:

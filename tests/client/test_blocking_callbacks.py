@@ -18,7 +18,7 @@ from raftmq.client.blocking import BlockingGroupConsumer, _aside
 from raftmq.client.queue_message import Lease, QueueMessage
 from raftmq.v1 import queue_pb2
 from tests.client.fake_group import KEY, blocking_consumer
-from tests.client.test_settling import Holder
+from tests.support.client.settling import Holder
 
 pytestmark = pytest.mark.usefixtures("records")
 

@@ -12,8 +12,8 @@ from raftmq.client._blocking.parts import BlockingMessage
 from raftmq.client.blocking import BlockingClient, BlockingGroupConsumer
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.client.fake_group import Told, consumer
-from tests.client.test_blocking import program
-from tests.client.test_transacting import Ledger, Queue
+from tests.support.client.blocking import program
+from tests.support.client.transacting import Ledger, Queue
 
 
 async def test_records_count_together(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,9 +9,7 @@ from typing import Any, cast
 import pytest
 
 from raftmq.client._consume.commits import Commits, commit_outside
-from raftmq.client._consume.membership import CoordinatorCalls, Membership
-from raftmq.client._net.router import Router
-from raftmq.client.retry import RetryPolicy
+from raftmq.client._consume.membership import Membership
 from raftmq.common import grpc_status
 from raftmq.errors import (
     GroupNotEmpty,
@@ -21,33 +19,12 @@ from raftmq.errors import (
     PreconditionFailed,
     RaftmqError,
     StaleMember,
-    Unavailable,
     UnknownMember,
 )
 from raftmq.v1 import groups_pb2
+from tests.support.client.commits import LOST, ScriptedCalls
 
-LOST = Unavailable("the connection broke", outcome=Outcome.UNKNOWN)
 KEY = ("orders", 0)
-
-
-class ScriptedCalls(CoordinatorCalls):
-    """Answers one attempt after the other; the last answer is given again. An event among them is waited for first."""
-
-    def __init__(self, *answers: Any) -> None:
-        super().__init__(cast(Router, SimpleNamespace(policy=RetryPolicy(initial_ms=1, max_ms=1))), "billing")
-        self.asked: list[Any] = []
-        self.is_asked = asyncio.Event()
-        self._answers = list(answers)
-
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
-        self.asked.append(request)
-        self.is_asked.set()
-        while isinstance(self._answers[0], asyncio.Event):
-            await self._answers.pop(0).wait()
-        answer = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
-        if isinstance(answer, RaftmqError):
-            raise answer
-        return answer
 
 
 def member(name: str = "a", epoch: int = 1) -> Any:

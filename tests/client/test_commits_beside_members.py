@@ -8,7 +8,7 @@ from raftmq.client._consume import commits
 from raftmq.client._consume.commits import commit_for_readers
 from raftmq.errors import GroupNotEmpty, UnknownMember
 from raftmq.v1 import groups_pb2
-from tests.client.test_commits import ScriptedCalls
+from tests.support.client.commits import ScriptedCalls
 
 ORDERS = [("orders", 0), ("orders", 1)]
 DONE = groups_pb2.CommitOffsetsResponse()

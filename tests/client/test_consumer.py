@@ -13,24 +13,13 @@ import pytest
 
 import raftmq
 from raftmq import errors
-from raftmq.client import Client, Consumer, NewRecord
+from raftmq.client import Client, NewRecord
 from raftmq.client._consume import fetcher
 from raftmq.core.records.batch import gap_batch, make_batch
 from raftmq.v1 import types_pb2
-from tests.client.fake_broker import FakeCluster, FakePartition, Fault
+from tests.client.fake_broker import FakeCluster, Fault
 from tests.clock import LoopClock
-
-
-def fill(partition: FakePartition, batches: int, size: int = 3) -> list[bytes]:
-    """Append so many batches of so many records; the values are their offsets."""
-    for _ in range(batches):
-        first = partition.end
-        partition.append(make_batch([types_pb2.Record(value=b"%d" % (first + i)) for i in range(size)]))
-    return [b"%d" % offset for offset in range(partition.end)]
-
-
-async def take(consumer: Consumer, count: int) -> list[bytes | None]:
-    return [(await anext(consumer)).value for _ in range(count)]
+from tests.support.client.consumer import fill, take
 
 
 async def test_what_was_sent_is_read(cluster: FakeCluster, client: Client) -> None:

@@ -17,7 +17,7 @@ from raftmq.client.queue import QueueMessage, QueueWorker
 from raftmq.client.retry import RetryPolicy
 from raftmq.errors import InvalidArgument, NoLeader, RaftmqError
 from raftmq.v1 import queue_pb2
-from tests.client.test_leases import Partition
+from tests.support.client.leases import Partition
 
 DONE: list[int] = []
 

@@ -11,7 +11,7 @@ from raftmq.client._net.router import Router
 from raftmq.client.groups import Groups, group_consumer
 from raftmq.errors import InvalidArgument, NoLeader, Unavailable, UnknownGroup
 from raftmq.v1 import groups_pb2
-from tests.client.test_commits import LOST, ScriptedCalls
+from tests.support.client.commits import LOST, ScriptedCalls
 
 
 @pytest.fixture

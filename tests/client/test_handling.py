@@ -10,7 +10,7 @@ import pytest
 from raftmq.client.queue import QueueMessage
 from raftmq.errors import RaftmqError, Unavailable
 from raftmq.v1 import queue_pb2
-from tests.client.test_leases import Partition, until
+from tests.support.client.leases import Partition, until
 
 
 class Answering(Partition):

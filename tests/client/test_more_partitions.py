@@ -9,7 +9,7 @@ import pytest
 from raftmq.client import Client, Consumer
 from raftmq.errors import UnknownPartition
 from tests.client.fake_broker import FakeCluster, Fault
-from tests.client.test_consumer import fill, take
+from tests.support.client.consumer import fill, take
 
 
 async def test_a_producer_spreads_keys_over_the_new_partitions(cluster: FakeCluster, client: Client) -> None:

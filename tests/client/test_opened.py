@@ -15,7 +15,7 @@ from raftmq.client.queue_message import Lease, QueueMessage
 from raftmq.errors import UnknownTopic
 from raftmq.v1 import queue_pb2
 from tests.client.fake_broker import FakeCluster
-from tests.client.test_settling import Holder
+from tests.support.client.settling import Holder
 
 MAKERS: dict[str, Callable[[Any], Any]] = {
     "consumer": lambda client: client.consumer("t", start="earliest"),

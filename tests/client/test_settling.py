@@ -8,12 +8,11 @@ from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
 from typing import Any, cast
-from unittest.mock import Mock
 
 import pytest
 
 from raftmq.client import queue
-from raftmq.client._net.router import ClusterClock, Router
+from raftmq.client._net.router import Router
 from raftmq.client._queue.leases import Delivery, Lease
 from raftmq.client._queue.settling import ERROR_BYTES_MAX, SettleKind, Settler
 from raftmq.client.queue import AckReceipt, QueueMessage, QueueWorker, WorkerSettings
@@ -34,24 +33,9 @@ from raftmq.errors import (
 )
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.clock import LoopClock
+from tests.support.client.settling import Holder, ScriptedRouter
 
 REFUSED = grpc_status.to_message(LeaseExpired("somebody else may have the message"))
-
-
-class ScriptedRouter:
-    """Answers the calls to a partition one after the other; the last answer is given again."""
-
-    def __init__(self, *answers: Any) -> None:
-        self.policy = RetryPolicy(initial_ms=1, max_ms=1)
-        self.metadata = SimpleNamespace(clock=ClusterClock())
-        self._answers = list(answers)
-
-    async def to_partition(self, _topic: str, _partition: int, select: Any, *_: object, **__: object) -> Any:
-        select(Mock())
-        answer = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
-        if isinstance(answer, RaftmqError):
-            raise answer
-        return answer
 
 
 def refusal() -> queue_pb2.AckResponse:
@@ -120,25 +104,6 @@ async def test_nobody_knows_of_records_whose_lease_is_over_when_they_are_sent_ag
     with pytest.raises(LeaseExpired) as caught:
         await publish(Unavailable("the connection broke", outcome=Outcome.UNKNOWN), LeaseExpired("over"))
     assert caught.value.outcome is Outcome.UNKNOWN
-
-
-class Holder:
-    """Holds messages, of which it counts those that it holds no more."""
-
-    topic, group = "orders", "billing"
-
-    def __init__(self, *answers: Any) -> None:
-        self.free = 0
-        self._settles = Settler(cast(Router, ScriptedRouter(*answers)), "orders", "billing", 0, 60_000)
-
-    def _settler(self, _partition: int) -> Settler:
-        return self._settles
-
-    def _forget(self, _delivery: Delivery) -> None:
-        self.free += 1
-
-    def _abandoned(self, _delivery: Delivery) -> None:
-        """Nobody asks."""
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from raftmq.core.records.batch import make_batch, transaction_end
 from raftmq.v1 import types_pb2
 from tests.client.fake_broker import FakeCluster, Fault
 from tests.client.fake_partition import FakePartition
-from tests.client.test_blocking import program
+from tests.support.client.blocking import program
 
 
 def put(partition: FakePartition, at_ms: int = 0, **values: str | None) -> None:

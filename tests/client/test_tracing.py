@@ -5,17 +5,12 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
-from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
 pytest.importorskip("opentelemetry.sdk", reason="it is in the extra test")
 from opentelemetry import baggage, trace
 from opentelemetry.context import attach, detach
-from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import SpanKind, StatusCode
 
 import raftmq
@@ -27,46 +22,13 @@ from raftmq.client.traced import TracedWorker
 from raftmq.core.records.batch import decode_records
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.client.fake_broker import FakeCluster
-from tests.client.test_blocking import program
-from tests.client.test_leases import Partition
+from tests.support.client.blocking import program
+from tests.support.client.leases import Partition
+from tests.support.client.tracing import Spans, name, parent, spans
+
+__all__ = ["spans"]  # fixtures
 
 OWN = ("traceparent", b"00-0123456789abcdef0123456789abcdef-0123456789abcdef-01")
-
-
-class Spans:
-    """What the program's tracing tool gets."""
-
-    def __init__(self) -> None:
-        self._exporter = InMemorySpanExporter()
-        self.provider = TracerProvider()
-        self.provider.add_span_processor(SimpleSpanProcessor(self._exporter))
-        self.tracer = self.provider.get_tracer("program")
-
-    def named(self, name: str) -> list[ReadableSpan]:
-        return [span for span in self._exporter.get_finished_spans() if span.name == name]
-
-    def one(self, name: str) -> Any:
-        [span] = self.named(name)
-        return span
-
-
-@pytest.fixture
-def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[Spans]:
-    spans = Spans()
-    found = tracing.Tracing(spans.provider)
-    monkeypatch.setattr(tracing, "_tracing", lambda: found)
-    yield spans
-    spans.provider.shutdown()
-
-
-def parent(headers: Any) -> str:
-    """The trace and the span that a record was sent in."""
-    return dict(headers)["traceparent"].decode()[3:52]
-
-
-def name(span: Any) -> str:
-    context = span.get_span_context()
-    return f"{context.trace_id:032x}-{context.span_id:016x}"
 
 
 async def read(client: Client, topic: str) -> list[raftmq.ConsumedRecord]:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import nullcontext
-from typing import Any
 
 import pytest
 
@@ -13,40 +11,12 @@ from raftmq import errors
 from raftmq.client import Client
 from raftmq.client._consume.commits import CommitMode
 from raftmq.client.queue import QueueMessage
-from raftmq.common import grpc_status
-from raftmq.v1 import groups_pb2, queue_pb2
 from tests.client.fake_broker import FakeCluster, Fault
-from tests.client.fake_group import KEY, Coordinator, Told, consumer
-from tests.client.test_leases import Partition
+from tests.client.fake_group import KEY, Told, consumer
 from tests.clock import LoopClock
+from tests.support.client.transacting import Ledger, Queue
 
 BILLING = "billing"
-
-
-class Ledger(Coordinator):
-    """Keeps what belongs to a transaction aside until its end."""
-
-    def __init__(self, cluster: FakeCluster) -> None:
-        super().__init__()
-        self._transactions = cluster.transactions
-        self._pending: list[tuple[tuple[int, int], int]] = []
-        self.refusal: errors.RaftmqError | None = None
-        self.before_commit: Callable[[], object] = lambda: None
-
-    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
-        for identity, offset in self._pending:
-            if identity in self._transactions.committed:
-                self.committed = max(self.committed, offset)
-        if not isinstance(request, groups_pb2.CommitOffsetsRequest) or not request.HasField("transaction"):
-            return await super().once(select, request, timeout_ms=timeout_ms)
-        self.before_commit()
-        [one] = request.offsets
-        if self.refusal is not None:
-            refused = groups_pb2.RefusedOffset(topic=one.topic, error=grpc_status.to_message(self.refusal))
-            return groups_pb2.CommitOffsetsResponse(refused=[refused])
-        self._transactions.enlist(request.transaction)
-        self._pending.append((self._transactions.expect(request.transaction), one.offset))
-        return groups_pb2.CommitOffsetsResponse()
 
 
 @pytest.fixture
@@ -180,34 +150,6 @@ class TestConsumer:
                     async with client.transaction("other", orders):
                         raise AssertionError("it is not entered")
             await orders.commit({KEY: 1})
-
-
-class Queue(Partition):
-    """Takes acknowledgements that belong to a transaction, too."""
-
-    def __init__(self, messages: int, cluster: FakeCluster) -> None:
-        super().__init__(messages)
-        self._transactions = cluster.transactions
-        self.reserved: list[bytes] = []
-        self.retried: list[str] = []
-        self.expired: set[bytes] = set()
-
-    async def to_partition(self, _topic: str, _partition: int, _select: Any, request: Any, **_: object) -> Any:
-        if isinstance(request, queue_pb2.RetryRequest):
-            self.retried.append(request.error)
-            return queue_pb2.RetryResponse()
-        if not isinstance(request, queue_pb2.AckRequest) or not request.HasField("transaction"):
-            return await super().to_partition(_topic, _partition, _select, request)
-        self._transactions.enlist(request.transaction)
-        self.reserved += request.tokens
-        late = errors.LeaseExpired("another worker has it")
-        return queue_pb2.AckResponse(
-            failures=[
-                queue_pb2.VerdictFailure(position=position, error=grpc_status.to_message(late))
-                for position, token in enumerate(request.tokens)
-                if token in self.expired
-            ]
-        )
 
 
 async def test_messages_are_acknowledged_together(cluster: FakeCluster, client: Client) -> None:

@@ -61,9 +61,9 @@ from raftmq.node.transport.codec import MalformedFrame
 from raftmq.node.transport.snapshot_codec import decode_part, encode_part
 from raftmq.v1 import types_pb2
 from tests.core.partition.queues.build import Partition
-from tests.core.partition.queues.test_queue_codec import OPS
 from tests.node.storage.build import GENERATION, MEMBERS, row
 from tests.node.storage.whole_disk import real_log
+from tests.support.partition.queue_codec import OPS
 
 CORPUS = Path(__file__).parent / "corpus"
 

@@ -9,8 +9,8 @@ import pytest
 
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.protocols.sqs.sns.operations import OPERATIONS
-from tests.hostile.test_sqs import node  # noqa: F401  a fixture
 from tests.protocols.sqs.amazon import Amazon, queue_arn
+from tests.support.hostile.sqs import node  # noqa: F401  a fixture
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 

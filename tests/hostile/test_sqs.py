@@ -10,36 +10,18 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 import pytest
-import pytest_asyncio
 
 from raftmq.cli.supervisor import LocalCluster
-from raftmq.common.ids import NodeId
-from raftmq.config import ClusterConfig
-from raftmq.config.models import Limits
 from raftmq.protocols.sqs.operations import OPERATIONS
-from raftmq.testing.history import launcher
-from tests.integration.clusters import end, free_ports
 from tests.protocols.amqp.client import until
 from tests.protocols.sqs.speaker import Refused, arn, redrive, refused, speaking
+from tests.support.hostile.sqs import MIB, node
+
+__all__ = ["node"]  # fixtures
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 
-MIB = 2**20
 JUNK = (None, True, -1, 2**70, 1.5, "", "\ud800", "x" * 300, [[]], {"\ud800": {}})
-
-
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[LocalCluster]:
-    *ports, sqs = free_ports(4)
-    entry = launcher.entry(1, tmp_path_factory.mktemp("sqs"), tuple(ports), sqs_port=sqs)
-    running = LocalCluster(ClusterConfig(cluster="one", nodes=(entry,), limits=Limits(produce_memory_bytes=MIB)))
-    try:
-        await running.start_all()
-        await running.wait_ready()
-        yield running
-        assert "with a bug" not in running.log_file(NodeId(1)).read_text()
-    finally:
-        await end(running)
 
 
 def spoiled(value: Any) -> Iterator[Any]:

@@ -19,8 +19,8 @@ from raftmq.client.queue_admin import QueueSettings
 from raftmq.common.ids import NodeId
 from raftmq.errors import LeaseExpired, Outcome, RaftmqError
 from raftmq.v1 import queue_pb2, queue_pb2_grpc, types_pb2
-from tests.integration.test_exchanges import example
 from tests.integration.workload import until
+from tests.support.integration.exchanges import example
 
 pytestmark = pytest.mark.integration
 

@@ -7,44 +7,21 @@ message as done if it came with its header and, where it was put back, as redeli
 
 from __future__ import annotations
 
-import asyncio
-import json
-import os
-import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from raftmq.cli.supervisor import LocalCluster
 from tests.integration.toolchains import built, copied, fetched, tool
+from tests.support.integration.amqp_clients import addresses, kill_first, told
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(900)]
 
 COUNT = 300
 CONNECTIONS_UNDISTURBED = 3
 """To publish, to consume, and to delete the queue."""
-
-
-def addresses(cluster: LocalCluster) -> list[str]:
-    return [f"127.0.0.1:{node.amqp_port}" for node in cluster.config.nodes]
-
-
-def kill_first(cluster: LocalCluster) -> str:
-    return f"kill -9 {cluster.pid(cluster.nodes[0])}"
-
-
-async def told(command: Sequence[str], directory: Path, **variables: str) -> Any:
-    """What a program prints last, as JSON. It must end well."""
-    process = await asyncio.create_subprocess_exec(
-        *command, cwd=directory, env={**os.environ, **variables}, stdout=subprocess.PIPE
-    )
-    out, _ = await process.communicate()
-    print(out.decode())
-    assert process.returncode == 0
-    return json.loads(out.splitlines()[-1])
 
 
 async def survives(cluster: LocalCluster, command: Sequence[str], directory: Path, **variables: str) -> None:

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import sys
 from pathlib import Path
 
 import pytest
 
 from raftmq.cli.supervisor import LocalCluster
-from tests.integration.test_kafka_suites import run
 from tests.integration.toolchains import built, copied, fetched, tool
+from tests.support.integration.amqp_suites import CHECKOUTS, checkout, passed
+from tests.support.integration.kafka_suites import run
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(3_600), pytest.mark.new_nodes]
 
-CHECKOUTS = "AMQP_CHECKOUTS"
 PYTHON_PACKAGES = ("pytest", "pytest-timeout", "pytest-rerunfailures", "amqp", "kombu", "twisted", "tornado", "gevent")
 JAVA_CLASSES_LEFT_OUT = (
     "ConnectionOpen", "MicrometerObservationCollectorMetrics",  # know the port by heart
@@ -36,14 +35,6 @@ def port_of(cluster: LocalCluster) -> str:
     return str(cluster.config.nodes[0].amqp_port)
 
 
-def checkout(name: str, directory: Path) -> Path:
-    """A copy, which may be changed."""
-    source = Path(os.environ.get(CHECKOUTS, "")) / name
-    if CHECKOUTS not in os.environ or not source.is_dir():
-        pytest.skip(f"{CHECKOUTS} names no folder with a checkout of {name}")
-    return shutil.copytree(source, directory / name, ignore=shutil.ignore_patterns(".git"))
-
-
 @pytest.fixture(scope="module")
 def python(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     """pytest, beside what those suites need."""
@@ -53,11 +44,6 @@ def python(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     built([sys.executable, "-m", "venv", "venv"], place)
     fetched([str(place / "venv/bin/pip"), "install", "--quiet", *PYTHON_PACKAGES], place)
     return [str(place / "venv/bin/python"), "-m", "pytest", "-q", "--timeout", "120", "--tb", "short"]
-
-
-def passed(said: str) -> int:
-    print(said[-200:])
-    return int(re.findall(r"(\d+) passed", said)[-1])
 
 
 async def test_those_of_py_amqp(cluster: LocalCluster, python: list[str], tmp_path: Path) -> None:

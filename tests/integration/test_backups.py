@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -16,21 +13,12 @@ from raftmq import config
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client
 from tests.integration.clusters import configuration, end
+from tests.support.integration.backups import command
 
 pytestmark = pytest.mark.integration
 
 TOPIC, GROUP = "jobs", "packers"
 FAR_AHEAD_MS = 4_102_444_800_000
-
-
-async def command(*arguments: str) -> tuple[int, Any]:
-    """(exit code, what ``raftmq ... --json`` printed)."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "raftmq", *arguments, "--json", stdout=asyncio.subprocess.PIPE
-    )
-    out, _ = await process.communicate()
-    assert process.returncode is not None
-    return process.returncode, json.loads(out) if out else None
 
 
 async def fill(client: Client) -> None:

@@ -11,8 +11,8 @@ import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
-from tests.integration.test_amqp_clients import addresses, kill_first, told
 from tests.integration.toolchains import copied
+from tests.support.integration.amqp_clients import addresses, kill_first, told
 
 pytestmark = pytest.mark.integration
 

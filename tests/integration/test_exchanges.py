@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,19 +15,9 @@ from raftmq.common.ids import NodeId
 from raftmq.errors import Outcome, Unroutable
 from raftmq.v1 import exchanges_pb2, exchanges_pb2_grpc, types_pb2
 from tests.integration.workload import until
+from tests.support.integration.exchanges import example
 
 pytestmark = pytest.mark.integration
-
-EXAMPLES = Path(__file__).parents[2] / "examples"
-
-
-def example(name: str) -> Any:
-    spec = importlib.util.spec_from_file_location(f"examples_{name}", EXAMPLES / f"{name}.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
 
 
 async def test_the_worked_examples(cluster: LocalCluster) -> None:

@@ -25,41 +25,13 @@ from confluent_kafka.admin import (
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from tests.integration.workload import until
+from tests.support.integration.kafka import WAIT_S, bootstrap, produce, settings
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # kafka-python reads its schemas by an old function
     from kafka.admin import KafkaAdminClient
 
 pytestmark = pytest.mark.integration
-WAIT_S = 60
-
-
-def bootstrap(cluster: LocalCluster) -> str:
-    return ",".join(f"127.0.0.1:{node.kafka_port}" for node in cluster.config.nodes)
-
-
-def settings(cluster: LocalCluster, **more: object) -> dict[str, object]:
-    return {"bootstrap.servers": bootstrap(cluster)} | {name.replace("_", "."): value for name, value in more.items()}
-
-
-def produce(cluster: LocalCluster, topic: str, count: int, meanwhile: Callable[[], object] | None = None) -> None:
-    """Hand in `count` keyed records, with `meanwhile` half-way, and expect a receipt for each."""
-    failed: list[object] = []
-    producer = Producer(settings(cluster, enable_idempotence=True, linger_ms=5, compression_type="lz4"))
-    done = []
-
-    def receipt(error, message):
-        (failed if error else done).append(error or message.offset())
-
-    for number in range(count):
-        if number == count // 2 and meanwhile is not None:
-            meanwhile()
-        producer.produce(
-            topic, b"%d" % number, b"key %d" % (number % 7), headers={"n": b"%d" % number}, on_delivery=receipt
-        )
-        producer.poll(0)
-    assert producer.flush(WAIT_S) == 0
-    assert (failed, len(done)) == ([], count)
 
 
 def consume(

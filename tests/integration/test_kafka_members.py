@@ -14,8 +14,8 @@ from confluent_kafka.admin import AdminClient
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.common.ids import NodeId
-from tests.integration.test_kafka import WAIT_S, produce, settings
 from tests.integration.workload import until
+from tests.support.integration.kafka import WAIT_S, produce, settings
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 COUNT = 2_000

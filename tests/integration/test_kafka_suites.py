@@ -3,16 +3,15 @@ Kafka's console tools. Each needs its toolchain or a checkout, and is skipped wh
 
 from __future__ import annotations
 
-import asyncio
 import os
 import sys
-from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import pytest
 
 from raftmq.cli.supervisor import LocalCluster
 from tests.integration.toolchains import copied, fetched, tool
+from tests.support.integration.kafka_suites import run
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800)]
 
@@ -31,18 +30,6 @@ NOT_MEANT = (
     "version_infer",  # wants Kafka's own version, which it knows by all that is offered
     "times_errors",  # wants every answer within half a second
 )
-
-
-async def run(command: Sequence[str], directory: Path, **variables: str) -> str:
-    """What a suite prints. It must end well."""
-    environment: Mapping[str, str] = {**os.environ, **variables}
-    process = await asyncio.create_subprocess_exec(
-        *command, cwd=directory, env=environment, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-    )
-    out, _ = await process.communicate()
-    text = out.decode(errors="replace")
-    assert process.returncode == 0, text[-20_000:]
-    return text
 
 
 def addresses(cluster: LocalCluster) -> list[str]:

@@ -9,7 +9,7 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
-from tests.integration.test_kafka import WAIT_S, settings
+from tests.support.integration.kafka import WAIT_S, settings
 
 pytestmark = pytest.mark.integration
 ORDERS = 30

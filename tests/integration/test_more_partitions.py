@@ -13,8 +13,8 @@ from confluent_kafka import Consumer as KafkaConsumer
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
-from tests.integration.test_kafka import settings
 from tests.integration.workload import until
+from tests.support.integration.kafka import settings
 
 pytestmark = pytest.mark.integration
 

@@ -19,7 +19,6 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from grpc import aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from prometheus_client.parser import text_string_to_metric_families
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
@@ -28,41 +27,17 @@ from raftmq.config import ClusterConfig, dump
 from raftmq.config.models import NodeEntry
 from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.errors import OverflowDropped, QueueFull, QuotaExceeded, RaftmqError
-from raftmq.node.replica.driver import SystemClock
 from raftmq.server.observe.metrics import CATALOGUE
 from raftmq.settings import OverflowPolicy
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.integration.clusters import free_ports
 from tests.integration.workload import TOPIC, Workload, until
 from tests.server.observe.asking import page
+from tests.support.integration.observe import CLOCK, Samples, over_all, scrape, total
 
 pytestmark = [pytest.mark.integration, pytest.mark.new_nodes]
 
-Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 RECORDS = 500
-CLOCK = SystemClock()
-"""That nodes go by, too: they are on this machine."""
-
-
-async def scrape(cluster: LocalCluster, node: NodeId) -> Samples:
-    status, text = await page(cluster.config.node(node).entry.http_port, "/metrics")
-    assert status == 200
-    return {
-        (sample.name, tuple(sorted(sample.labels.items()))): sample.value
-        for family in text_string_to_metric_families(text)
-        for sample in family.samples
-    }
-
-
-def total(samples: Samples, name: str, **labels: str) -> float:
-    """The sum over all series of a name that have these labels."""
-    return sum(
-        value for (each, has), value in samples.items() if each == name and set(labels.items()) <= set(has)
-    )  # fmt: skip
-
-
-async def over_all(cluster: LocalCluster, name: str, **labels: str) -> float:
-    return sum([total(await scrape(cluster, node), name, **labels) for node in cluster.nodes])
 
 
 async def test_metrics_follow_the_work(cluster: LocalCluster) -> None:

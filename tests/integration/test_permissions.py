@@ -30,8 +30,8 @@ from raftmq.node.broker.security.authorizer import NEEDS, Need
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, queue_pb2, types_pb2
 from tests.common.tls.files import write_client
 from tests.integration.clusters import configuration, end
-from tests.node.broker.test_authorizer import fill
 from tests.statuses import error_of
+from tests.support.broker.authorizer import fill
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 

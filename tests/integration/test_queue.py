@@ -22,9 +22,9 @@ from raftmq.client.queue_admin import QueueSettings
 from raftmq.common.ids import NodeId
 from raftmq.errors import LeaseExpired, UnknownQueueGroup
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, queue_pb2, queue_pb2_grpc, types_pb2
-from tests.integration.test_exchanges import example
-from tests.integration.test_thin_client import refusal
 from tests.integration.workload import until
+from tests.support.integration.exchanges import example
+from tests.support.integration.thin_client import refusal
 
 pytestmark = pytest.mark.integration
 

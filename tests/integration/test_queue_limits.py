@@ -13,8 +13,8 @@ import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import Client
 from raftmq.v1 import queue_pb2, queue_pb2_grpc
-from tests.integration.test_queue_rules import GROUP, LONG_MS, alter, counts, fail, messages, take, topic_of
 from tests.integration.workload import until
+from tests.support.integration.queue_rules import GROUP, LONG_MS, alter, counts, fail, messages, take, topic_of
 
 pytestmark = pytest.mark.integration
 

@@ -19,8 +19,8 @@ from raftmq.config.models import Limits, NodeEntry
 from raftmq.errors import MemoryPressure, Outcome, QuotaExceeded, RaftmqError
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.integration.clusters import end, free_ports
-from tests.integration.test_observe import over_all, scrape, total
 from tests.integration.workload import until
+from tests.support.integration.observe import over_all, scrape, total
 
 pytestmark = pytest.mark.integration
 

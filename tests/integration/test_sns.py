@@ -16,9 +16,9 @@ import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.common.ids import NodeId
 from raftmq.errors import PreconditionFailed
-from tests.integration.test_exchanges import example
 from tests.protocols.amqp import client as amqp
 from tests.protocols.sqs.amazon import Amazon, queue_arn, refused
+from tests.support.integration.exchanges import example
 
 pytestmark = pytest.mark.integration
 

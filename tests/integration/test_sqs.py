@@ -8,17 +8,17 @@ import hashlib
 import sys
 from collections.abc import AsyncIterator
 from functools import partial
-from typing import Any
 
 import pytest
 
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.common.ids import NodeId
-from tests.integration.test_exchanges import EXAMPLES
-from tests.integration.test_kafka_suites import run
 from tests.protocols.amqp.client import connected, until
 from tests.protocols.sqs.speaker import Json, Speaker, arn, entries, metric, redrive, refused, speaking
+from tests.support.integration.exchanges import EXAMPLES
+from tests.support.integration.kafka_suites import run
+from tests.support.integration.sqs import bodies, comes_to, status_of
 
 pytestmark = pytest.mark.integration
 
@@ -42,21 +42,6 @@ async def other(cluster: LocalCluster) -> AsyncIterator[Speaker]:
 async def client(cluster: LocalCluster) -> AsyncIterator[raftmq.Client]:
     async with raftmq.connect(cluster.bootstrap) as opened:
         yield opened
-
-
-def bodies(messages: list[Json]) -> list[str]:
-    return [message["Body"] for message in messages]
-
-
-async def comes_to(ask: Any, *arguments: Any, value: object) -> None:
-    async def holds() -> bool:
-        return bool(await ask(*arguments) == value)
-
-    await until(holds)
-
-
-async def status_of(sqs: Speaker, source: str) -> str:
-    return str((await sqs.task(source))["Status"])
 
 
 async def dead_letters(sqs: Speaker, client: raftmq.Client, count: int) -> list[str]:

@@ -17,8 +17,8 @@ from raftmq.config.certificates import Folder, make
 from raftmq.protocols.sqs.label import label_of
 from tests.common.tls.files import write_client
 from tests.integration.clusters import end, free_ports
-from tests.integration.test_sqs import bodies, comes_to, status_of
 from tests.protocols.sqs.speaker import Speaker, arn, redrive, refused, speaking
+from tests.support.integration.sqs import bodies, comes_to, status_of
 
 pytestmark = pytest.mark.integration
 

@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 
 from raftmq.cli.supervisor import LocalCluster
-from tests.integration.test_amqp_clients import kill_first, told
-from tests.integration.test_amqp_suites import checkout, passed
-from tests.integration.test_kafka_suites import run
 from tests.integration.toolchains import CLIENTS, copied, fetched, tool
+from tests.support.integration.amqp_clients import kill_first, told
+from tests.support.integration.amqp_suites import checkout, passed
+from tests.support.integration.kafka_suites import run
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow, pytest.mark.timeout(1_800)]
 

@@ -11,9 +11,9 @@ from confluent_kafka import KafkaError, Producer
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.common.ids import NodeId
-from tests.integration.test_exchanges import example
-from tests.integration.test_kafka import settings
 from tests.integration.workload import until
+from tests.support.integration.exchanges import example
+from tests.support.integration.kafka import settings
 
 pytestmark = pytest.mark.integration
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Iterable
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime
-from typing import cast
 
 import pytest
 from grpc import aio
@@ -16,6 +15,7 @@ from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import decode_records, make_batch, partition_for_key
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.integration.workload import until
+from tests.support.integration.thin_client import refusal
 
 pytestmark = pytest.mark.integration
 
@@ -35,14 +35,6 @@ async def brokers(cluster: LocalCluster) -> AsyncIterator[dict[NodeId, broker_pb
 
 def record(value: bytes) -> types_pb2.Record:
     return types_pb2.Record(value=value)
-
-
-async def refusal(call: Awaitable[object]) -> tuple[str, str, str]:
-    """(code, reason, outcome) of a call that must fail."""
-    with pytest.raises(aio.AioRpcError) as failed:
-        await call
-    trailers = dict(cast("Iterable[tuple[str, str]]", failed.value.trailing_metadata()))
-    return failed.value.code().name, trailers["raftmq-reason"], trailers["raftmq-outcome"]
 
 
 @pytest.mark.parametrize("acks", ["ACKS_UNSPECIFIED", "ACKS_ALL", "ACKS_QUORUM", "ACKS_LEADER", "ACKS_NONE"])

@@ -17,7 +17,7 @@ from opentelemetry import trace
 import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client.queue import QueueMessage
-from tests.client.test_tracing import Spans, name, parent, spans
+from tests.support.client.tracing import Spans, name, parent, spans
 
 __all__ = ["spans"]
 pytestmark = pytest.mark.integration

@@ -17,8 +17,8 @@ from raftmq.client import Client
 from raftmq.client.queue import QueueMessage
 from raftmq.common.ids import NodeId
 from raftmq.errors import FencedProducer, RaftmqError
-from tests.integration.test_exchanges import example
 from tests.integration.workload import until
+from tests.support.integration.exchanges import example
 
 pytestmark = pytest.mark.integration
 

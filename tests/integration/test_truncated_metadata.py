@@ -17,7 +17,7 @@ from raftmq.errors import PreconditionFailed
 from raftmq.node.backup.contents import open_backup
 from raftmq.node.controller.truncation import LOG_BYTES_MAX
 from tests.integration.clusters import configuration, end
-from tests.integration.test_backups import command
+from tests.support.integration.backups import command
 
 pytestmark = pytest.mark.integration
 

@@ -14,8 +14,8 @@ from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.errors import GroupNotEmpty, PreconditionFailed, StaleMember, UnknownMember
 from raftmq.internal.v1 import groups_pb2
 from tests.core.consumer_groups.build import Log, joining, key
-from tests.core.consumer_groups.test_groups_machine import commit
 from tests.states import state_of
+from tests.support.consumer_groups.groups_machine import commit
 
 
 def generation(number: int, *names: str) -> SetClassic:

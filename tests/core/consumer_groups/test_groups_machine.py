@@ -26,10 +26,7 @@ from raftmq.errors import FencedMember, GroupNotEmpty, PreconditionFailed, Stale
 from tests import states
 from tests.core.consumer_groups.build import GROUP, ORDERS, Log, joining, key
 from tests.node.coordinator.fakes import entry
-
-
-def commit(member_id: str, epoch: int, partition: int, offset: int) -> Commit:
-    return Commit(member_id, epoch, ((key(partition), Position(offset)),))
+from tests.support.consumer_groups.groups_machine import commit
 
 
 def test_a_member_goes_back_if_it_says_so() -> None:

@@ -9,36 +9,16 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftmq.common.ids import GroupId, NodeId, PartitionId
+from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata.balance import BalancePlan, Measured, PlannedMove, plan_balance
-from raftmq.core.metadata.events import AssignmentChanged, NodeFenced, PartitionAssigned, TopicCreated
+from raftmq.core.metadata.events import AssignmentChanged, NodeFenced
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord
-from raftmq.settings import TopicSettings
-from tests.core.metadata.test_decisions import registration, replayed, replica
+from tests.support.metadata.balance_plan import InSync, cluster, healthy, topic
+from tests.support.metadata.decisions import registration, replayed
 
 GIB = 1 << 30
 NOTHING = Measured({}, {}, {})
 BALANCED = BalancePlan((), {}, 0)
-InSync = dict[GroupId, Collection[NodeId]]
-
-
-def topic(image: MetadataImage, name: str, *partitions: tuple[int, ...]) -> MetadataImage:
-    """A topic whose partitions have their replicas on these nodes."""
-    assigned = tuple(
-        PartitionAssigned(GroupId(image.next_group_id + number), PartitionId(number), tuple(map(replica, nodes)))
-        for number, nodes in enumerate(partitions)
-    )
-    created = TopicCreated(image.next_topic_id, name, len(partitions[0]), assigned, TopicSettings(1, 1024))
-    return image.replay(created)
-
-
-def cluster(*racks: str) -> MetadataImage:
-    """A node in each of these racks."""
-    return replayed(MetadataImage(), [registration(number, rack=rack) for number, rack in enumerate(racks, 1)])
-
-
-def healthy(image: MetadataImage) -> InSync:
-    return {partition.group: [item.node for item in partition.replicas] for _, partition in image.partitions()}
 
 
 def plan(image: MetadataImage, measured: Measured = NOTHING, in_sync: InSync | None = None) -> BalancePlan:

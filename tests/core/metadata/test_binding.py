@@ -36,7 +36,7 @@ from raftmq.errors import (
     UnknownExchange,
     UnknownTopic,
 )
-from tests.core.metadata.test_image import created, image_of
+from tests.support.metadata.image import created, image_of
 
 DIRECT, FANOUT, TOPIC, HEADERS = ExchangeKind
 IMAGE = image_of(

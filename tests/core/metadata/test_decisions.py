@@ -15,7 +15,6 @@ from raftmq.core.metadata.events import (
     ClusterVersionRaised,
     Event,
     NodeFenced,
-    NodeRegistered,
     NodeUnfenced,
     PartitionAssigned,
     ProducerIdsAllocated,
@@ -37,29 +36,9 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.settings import TopicSettings
-
-POLICY = TopicPolicy()
+from tests.support.metadata.decisions import POLICY, cluster, registration, replayed, replica
 
 GROUPS = TopicKind.CONSUMER_GROUPS
-
-
-def replica(node: int) -> ReplicaId:
-    return ReplicaId(NodeId(node), StoreId(0xABC0 + node))
-
-
-def registration(node: int, **changes: Any) -> NodeRegistered:
-    event = NodeRegistered(replica(node), BootCount(1), "host", 9401, "peer", 9501, 9601, "", 1)
-    return dataclasses.replace(event, **changes)
-
-
-def replayed(image: MetadataImage, happened: list[Event]) -> MetadataImage:
-    for event in happened:
-        image = image.replay(event)
-    return image
-
-
-def cluster(nodes: int) -> MetadataImage:
-    return replayed(MetadataImage(), [registration(node) for node in range(1, nodes + 1)])
 
 
 THREE = cluster(3)

@@ -28,7 +28,7 @@ from raftmq.core.metadata.quota import ClientQuotaDeleted
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import ClusterTooOld, NotReady
 from raftmq.settings import QueueSettings, TopicSettings
-from tests.core.metadata.test_decisions import registration, replayed, replica
+from tests.support.metadata.decisions import registration, replayed, replica
 
 MEMBERS = [replica(1), replica(2)]
 EXCHANGE = ExchangeDeclared("events", ExchangeKind.FANOUT, "")

@@ -6,13 +6,12 @@ import dataclasses
 
 import pytest
 
-from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId, ReplicaId, StoreId
+from raftmq.common.ids import BootCount, GroupId, LogIndex, NodeId, PartitionId, ProducerId
 from raftmq.core.metadata.events import (
     AssignmentChanged,
     ClusterVersionRaised,
     Event,
     NodeFenced,
-    NodeRegistered,
     NodeUnfenced,
     PartitionAssigned,
     PartitionsAdded,
@@ -25,30 +24,7 @@ from raftmq.core.metadata.image import MetadataImage, NodeRecord, PartitionRecor
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.records.state import PoisonEntry
 from raftmq.settings import QueueSettings, TopicSettings
-
-
-def replica(node: int, store: int = 7) -> ReplicaId:
-    return ReplicaId(NodeId(node), StoreId(store))
-
-
-def registered(node: int, boot: int = 1, **changes: str) -> NodeRegistered:
-    event = NodeRegistered(replica(node), BootCount(boot), "host", 9401, "peer", 9501, 9601, "", 1)
-    return dataclasses.replace(event, **changes)  # type: ignore[arg-type]
-
-
-def created(topic_id: int, name: str, first_group: int, partitions: int = 2) -> TopicCreated:
-    assigned = (
-        PartitionAssigned(GroupId(first_group + number), PartitionId(number), (replica(1), replica(2)))
-        for number in range(partitions)
-    )
-    return TopicCreated(topic_id, name, 2, tuple(assigned), TopicSettings(2, 1 << 20))
-
-
-def image_of(*happened: Event) -> MetadataImage:
-    image = MetadataImage()
-    for event in happened:
-        image = image.replay(event)
-    return image
+from tests.support.metadata.image import added, created, image_of, registered, replica
 
 
 def test_the_first_image_is_empty() -> None:
@@ -104,10 +80,6 @@ def test_an_assignment_changes() -> None:
 def test_counters_grow() -> None:
     image = image_of(ProducerIdsAllocated(NodeId(1), ProducerId(1), 1000), ClusterVersionRaised(3))
     assert (image.next_producer_id, image.cluster_version) == (1001, 3)
-
-
-def added(topic_id: int, group: int, partition: int) -> PartitionsAdded:
-    return PartitionsAdded(topic_id, (PartitionAssigned(GroupId(group), PartitionId(partition), (replica(1),)),), 7)
 
 
 def test_a_topic_grows_and_its_partitions_stay() -> None:

@@ -2,35 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
-from raftmq.common.ids import LogIndex, NodeId, Offset, ProducerId, Term
-from raftmq.core.metadata import events
-from raftmq.core.metadata.events import ClusterVersionRaised, Event, ProducerIdsAllocated
+from raftmq.common.ids import LogIndex, NodeId, ProducerId
+from raftmq.core.metadata.events import ClusterVersionRaised, ProducerIdsAllocated
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
+from raftmq.core.records.entry import LogEntry
 from raftmq.core.records.state import CorruptState, PoisonEntry, StateKind
-
-
-def entry(index: int, kind: EntryKind, happened: list[Event] | None = None, **overrides: Any) -> LogEntry:
-    fields: dict[str, Any] = {
-        "previous_chain": CHAIN_START,
-        "index": LogIndex(index),
-        "term": Term(4),
-        "kind": kind,
-        "version": 1,
-        "base_offset": Offset(0),
-        "count": 0,
-        "log_tick": 10 * index,
-        "wall_ms": 1000 * index,
-        "inline": events.encode(happened or []),
-    }
-    return seal(**fields | overrides)
-
+from tests.support.metadata.metadata_machine import entry
 
 ALLOCATED = ProducerIdsAllocated(NodeId(1), ProducerId(1), 1000)
 RAISED = ClusterVersionRaised(2)

@@ -10,7 +10,7 @@ from raftmq.core.metadata.events import MoveBegun
 from raftmq.core.metadata.image import MetadataImage, OperationRecord, PartitionRecord
 from raftmq.core.metadata.topics import CreateTopic
 from raftmq.errors import PreconditionFailed
-from tests.core.metadata.test_decisions import POLICY, cluster, registration, replayed
+from tests.support.metadata.decisions import POLICY, cluster, registration, replayed
 
 SOURCE, TARGET = NodeId(1), NodeId(4)
 

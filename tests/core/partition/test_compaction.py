@@ -17,8 +17,8 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.state import PoisonEntry, StateKind
 from tests.core.partition.queues.build import GROUP as QUEUE
 from tests.core.partition.queues.build import Partition as QueuePartition
-from tests.core.partition.test_transactions import Partition, record_of
 from tests.states import state_of
+from tests.support.partition.transactions import Partition, record_of
 
 SHOP = ProducerId(7)
 

@@ -9,66 +9,15 @@ import pytest
 
 from raftmq.common.ids import LogIndex, Offset, ProducerId, Term, WallMs
 from raftmq.core.partition import commands
-from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.message_ids import Overlay
 from raftmq.core.partition.producers import EXPIRY_MS, Duplicate, LogPosition, knows_end
-from raftmq.core.partition.transactions import is_seen
 from raftmq.core.raft.types import EntryKind
-from raftmq.core.records.batch import CheckedBatch, check_batch, in_transaction, make_batch, transaction_end
-from raftmq.core.records.entry import LogEntry
+from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.core.records.state import PoisonEntry
 from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError
-from raftmq.node.interfaces import BatchRow
 from raftmq.v1 import types_pb2
-from tests.core.partition.test_partition_machine import LogBuilder
 from tests.states import restarted
-
-SHOP, TILL = ProducerId(7), ProducerId(8)
-
-
-def record_of(producer: ProducerId, epoch: int, message_id: str = "") -> CheckedBatch:
-    """A plain record in a transaction, as the broker makes a batch of it."""
-    plain = check_batch(make_batch([types_pb2.Record(value=b"v")], message_id=message_id), max_batch_bytes=2**20)
-    return in_transaction(plain, types_pb2.Transaction(producer_id=producer, producer_epoch=epoch))
-
-
-def numbered(producer: ProducerId, epoch: int, sequence: int) -> CheckedBatch:
-    """A batch of a producer that counts."""
-    batch = make_batch([types_pb2.Record()], producer_id=producer, producer_epoch=epoch, first_sequence=sequence)
-    batch.header.flags = 1
-    transaction = types_pb2.Transaction(producer_id=producer, producer_epoch=epoch)
-    return check_batch(batch, max_batch_bytes=2**20, transaction=transaction)
-
-
-class Partition(LogBuilder):
-    """A log, its state machine, and all that lies in it."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.machine = PartitionMachine()
-        self.rows: list[BatchRow] = []
-
-    def put(self, batch: CheckedBatch) -> LogEntry:
-        entry = self.entry(
-            EntryKind.DATA, version=batch.version, inline=batch.header_bytes, payload=batch.payload, count=batch.count
-        )
-        self.machine.apply(entry)
-        self.rows.append(BatchRow.of(entry))
-        return entry
-
-    def plain(self) -> None:
-        entry = self.data(1)
-        self.machine.apply(entry)
-        self.rows.append(BatchRow.of(entry))
-
-    def end(self, producer: ProducerId, epoch: int, *, commit: bool) -> None:
-        self.put(transaction_end(producer, epoch, 3, self.wall, commit=commit))
-
-    def seen(self) -> list[int]:
-        """Offsets that readers see now."""
-        stable = self.machine.last_stable_offset
-        aborted = self.machine.transactions.aborted_in(Offset(0), stable)
-        return [row.base_offset for row in self.rows if row.base_offset < stable and is_seen(row, aborted)]
+from tests.support.partition.transactions import SHOP, TILL, Partition, numbered, record_of
 
 
 def test_readers_end_before_an_open_transaction_and_never_see_an_aborted_one() -> None:

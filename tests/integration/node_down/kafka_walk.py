@@ -11,7 +11,7 @@ from raftmq.protocols.kafka.api import ApiKey
 from raftmq.protocols.kafka.encoding import reader, writer
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.protocols.kafka.messages import APIS
-from tests.protocols.kafka.test_batches import batch_of
+from tests.support.kafka.batches import batch_of
 
 TIMEOUT_MS = 60_000
 RETRIABLE = {

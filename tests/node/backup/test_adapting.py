@@ -12,7 +12,7 @@ from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State
 from raftmq.node.backup.adapting import Continued, adapt, regrouped
 from tests.core.consumer_groups.build import Log, joining, key
-from tests.core.partition.test_transactions import SHOP, TILL, Partition, numbered
+from tests.support.partition.transactions import SHOP, TILL, Partition, numbered
 
 
 def sealed(entry: LogEntry) -> LogEntry:

@@ -36,14 +36,7 @@ from tests.node.backup.cluster import (
     started,
 )
 from tests.node.replica.world import GROUP
-
-
-def produce(source: Running, *values: bytes, sequence: int | None = None, message_id: str = "") -> None:
-    """One batch that is acknowledged."""
-    producer = (0, 0, 0) if sequence is None else (7, 0, sequence)
-    answers = source.world.produce(source.world.elect(), *values, producer=producer, message_id=message_id)
-    assert source.world.run(5_000, lambda: bool(answers))
-    assert isinstance(answers[0], Ack)
+from tests.support.backup.backup import produce
 
 
 async def test_a_new_cluster_has_the_records_and_knows_who_sent_them(tmp_path: Path) -> None:

@@ -15,9 +15,9 @@ from raftmq.node.backup.taking import Taking
 from raftmq.node.replica.compaction.policy import Compaction
 from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import Running, back_up, config, restored, running, started
-from tests.node.backup.test_restoring import restore
-from tests.node.replica.test_folding import Table, fill, settled
-from tests.node.replica.test_trimming import TRIM_INTERVAL
+from tests.support.backup.restoring import restore
+from tests.support.replica.folding import Table, fill, settled
+from tests.support.replica.trimming import TRIM_INTERVAL
 
 COMPACTION = Compaction(delete_retention_ms=60_000)
 

@@ -7,21 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from raftmq.common.ids import NodeId
 from raftmq.node.backup import restoring
-from raftmq.node.backup.contents import check, open_backup
+from raftmq.node.backup.contents import check
 from raftmq.node.backup.files import NoBackup
 from raftmq.node.backup.offline import opened
-from raftmq.node.backup.restoring import UNFINISHED, check_restore_id, new_restore_id, plan_restore, restore_node
+from raftmq.node.backup.restoring import UNFINISHED, check_restore_id, new_restore_id
 from raftmq.node.backup.taking import Taking
 from raftmq.node.controller.formation import known_formation
 from raftmq.node.interfaces import StorageRefused
 from raftmq.node.storage.rocks import RocksStore
 from raftmq.node.storage.verify import verify
-from tests.node.backup.cluster import RESTORE_ID, back_up, config, running
-from tests.node.backup.test_backup import produce
-
-ONE = NodeId(1)
+from tests.node.backup.cluster import back_up, running
+from tests.support.backup.backup import produce
+from tests.support.backup.restoring import ONE, restore
 
 
 @pytest.fixture
@@ -30,11 +28,6 @@ async def backup(tmp_path: Path) -> Path:
     produce(source, b"value")
     await back_up(source, tmp_path / "backup")
     return tmp_path / "backup"
-
-
-def restore(backup: Path, directory: Path) -> None:
-    opened = open_backup(backup)
-    restore_node(opened, plan_restore(opened, config(1, 2, 3), RESTORE_ID), ONE, directory, lambda _: None)
 
 
 @pytest.mark.parametrize("is_there", [False, True])

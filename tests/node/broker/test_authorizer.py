@@ -15,12 +15,10 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from raftmq.common.auth.callers import ANONYMOUS, NODE, Caller
-from raftmq.common.auth.permissions import Permissions
 from raftmq.common.auth.producer_ids import ProducerOwners
 from raftmq.common.auth.roles import Role, rules_of
 from raftmq.common.auth.rules import ALL_OPERATIONS, Operation, Resource, Rule
 from raftmq.common.auth.scram import make_verifiers
-from raftmq.core.metadata.access import RulesSet
 from raftmq.core.metadata.events import ClusterVersionRaised
 from raftmq.core.metadata.exchanges import ExchangeDeclared, ExchangeKind
 from raftmq.core.metadata.features import AMQP
@@ -37,35 +35,24 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import access_pb2, admin_pb2, broker_pb2, exchanges_pb2, groups_pb2, queue_pb2, types_pb2
 from tests.clock import LoopClock
 from tests.node.broker.cluster import Node
-from tests.node.broker.test_group_service import lead
+from tests.support.broker.authorizer import (
+    ADMIN,
+    BILLING,
+    EXCHANGE,
+    GROUP,
+    TOPIC,
+    allow,
+    called,
+    fill,
+    guarded,
+    refused,
+)
+from tests.support.broker.group_service import lead
+
+__all__ = ["guarded"]  # fixtures
 
 READ, WRITE, DESCRIBE = int(Operation.READ), int(Operation.WRITE), int(Operation.DESCRIBE)
-TOPIC, GROUP, EXCHANGE = Resource.TOPIC, Resource.GROUP, Resource.EXCHANGE
-BILLING, ADMIN = Caller.user("billing"), Caller.user("admin")
 METHODS = {f"{service.name}.{method.name}": method for service in services() for method in service.methods}
-
-
-@pytest.fixture
-def guarded(node: Node) -> Node:
-    """A node on which only rules allow anything, but to admin."""
-    node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
-    return node
-
-
-def allow(node: Node, *rules: Rule) -> None:
-    node.cluster.image = node.cluster.image.replay(RulesSet(rules))
-    assert node.calls.authorizer is not None
-    node.calls.authorizer.rules_changed()
-
-
-async def called(node: Node, method: str, request: Any, caller: Caller) -> bytes:
-    return await node.calls.serve(f"/raftmq.v1.{method.replace('.', '/')}", request.SerializeToString(), 5_000, caller)
-
-
-async def refused(node: Node, method: str, request: Any, caller: Caller) -> RaftmqError:
-    with pytest.raises(RaftmqError) as error:
-        await called(node, method, request, caller)
-    return error.value
 
 
 # -- the table ---------------------------------------------------------------------------------------------------------
@@ -287,21 +274,6 @@ async def test_a_producer_id_is_good_for_its_user_alone(guarded: Node) -> None:
 
 
 # -- names that a user may not see -------------------------------------------------------------------------------------
-
-
-def fill(request: Any, path: str, name: str) -> None:
-    """Write `name` where a row of the table says that the request has it."""
-    field, _, rest = path.partition(".")
-    if field.endswith("[]"):
-        rows = getattr(request, field.removesuffix("[]"))
-        if rest:
-            fill(rows.add(), rest, name)
-        else:
-            rows.append(name)
-    elif rest:
-        fill(getattr(request, field), rest, name)
-    elif not (field == "exchange" and request.DESCRIPTOR.name == "Binding"):  # a binding leads to one thing
-        setattr(request, field, name)
 
 
 def _requests(method: str) -> Iterator[Message]:

@@ -19,7 +19,7 @@ from raftmq.settings import CleanupPolicy
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import ORDERS, Node, refusal, running
 from tests.node.broker.fakes import FakeQueues, image_of
-from tests.protocols.kafka.test_batches import batch_of
+from tests.support.kafka.batches import batch_of
 
 KEYED, KEYLESS = types_pb2.Record(key=b"k", value=b"v"), types_pb2.Record(value=b"v")
 

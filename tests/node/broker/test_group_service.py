@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
@@ -27,31 +26,7 @@ from raftmq.v1 import broker_pb2, groups_pb2, types_pb2
 from tests.clock import LoopClock
 from tests.node.broker.cluster import LEADER_WAIT_S, ORDERS, SINGLE, Node, refusal
 from tests.node.broker.fakes import image_of
-
-COORDINATORS = (GroupId(101), GroupId(102))
-
-
-def lead(node: Node) -> None:
-    """It coordinates all groups, and leads all partitions."""
-    node.host.leaders |= dict.fromkeys((*COORDINATORS, GroupId(2)), NodeId(node.host.me))
-
-
-async def join(node: Node, member: str = "a", **values: Any) -> groups_pb2.HeartbeatResponse:
-    return await node.groups.Heartbeat(
-        groups_pb2.HeartbeatRequest(group="g", member_id=member, topics=["orders"], **values)
-    )
-
-
-def commit(*offsets: tuple[str, int, int], **values: Any) -> groups_pb2.CommitOffsetsRequest:
-    request = groups_pb2.CommitOffsetsRequest(group="g", **values)
-    for topic, partition, offset in offsets:
-        request.offsets.add(topic=topic, partition=partition, offset=offset)
-    return request
-
-
-async def committed(node: Node) -> dict[tuple[str, int], int]:
-    answer = await node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g"))
-    return {(offset.topic, offset.partition): offset.offset for offset in answer.offsets}
+from tests.support.broker.group_service import COORDINATORS, commit, committed, join, lead
 
 
 async def test_the_first_member_has_the_coordinators_made_and_gets_everything(node: Node) -> None:

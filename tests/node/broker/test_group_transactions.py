@@ -14,8 +14,8 @@ from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.v1 import groups_pb2, types_pb2
 from tests.node.broker.cluster import Node, refusal
 from tests.node.broker.fakes import FakeTransactions
-from tests.node.broker.test_group_service import commit, committed, join, lead
-from tests.node.broker.test_polling import poll, produce
+from tests.support.broker.group_service import commit, committed, join, lead
+from tests.support.broker.polling import poll, produce
 
 PRODUCER = 1001
 

@@ -9,7 +9,7 @@ from raftmq.node.broker.dispatch.deadlines import LeaderRetry
 from raftmq.node.broker.group_admin import LagWatch
 from raftmq.v1 import broker_pb2, groups_pb2
 from tests.node.broker.cluster import Node
-from tests.node.broker.test_group_service import commit, lead
+from tests.support.broker.group_service import commit, lead
 
 
 async def test_a_partition_that_nobody_leads_delays_what_is_told_of_no_group(

@@ -20,7 +20,7 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2
 from tests.node.controller.nodes import formed
 from tests.node.replica.queue_calls import receive, settle, tokens_of
-from tests.node.replica.test_queue_holding import GROUP, Queue
+from tests.support.replica.queue_holding import GROUP, Queue
 
 Meanwhile = Callable[[], Coroutine[Any, Any, None]]
 

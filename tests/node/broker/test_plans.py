@@ -13,7 +13,7 @@ from raftmq.errors import NotFound, PermissionDenied, UnknownPlan
 from raftmq.node.broker.plans.service import MAKERS, PLANS_MAX
 from raftmq.v1 import plans_pb2
 from tests.node.broker.cluster import Node
-from tests.node.broker.test_authorizer import ADMIN, BILLING, EXCHANGE, allow, called, guarded, refused
+from tests.support.broker.authorizer import ADMIN, BILLING, EXCHANGE, allow, called, guarded, refused
 
 __all__ = ["guarded"]
 

@@ -18,18 +18,8 @@ from raftmq.node.broker.poll import PollMethod
 from raftmq.v1 import broker_pb2, groups_pb2, types_pb2
 from tests.node.broker.cluster import LEADERS, ORDERS, Node, refusal, running
 from tests.node.broker.fakes import image_of, topic_record
-from tests.node.broker.test_group_service import commit, committed, join, lead
-
-
-async def produce(node: Node, partition: int, *values: bytes, codec: types_pb2.Codec.ValueType = 0) -> None:  # type: ignore[assignment]
-    batch = make_batch([types_pb2.Record(value=value) for value in values], codec=codec)
-    await node.broker.Produce(broker_pb2.ProduceRequest(topic="orders", partition=partition, batch=batch))
-
-
-async def poll(node: Node, member: str = "a", epoch: int = 1, wait_s: int = 0, **values: Any) -> Any:
-    request = groups_pb2.PollRequest(group="g", member_id=member, member_epoch=epoch, **values)
-    request.max_wait.FromSeconds(wait_s)
-    return await node.groups.Poll(request)
+from tests.support.broker.group_service import commit, committed, join, lead
+from tests.support.broker.polling import poll, produce
 
 
 async def test_plain_records_are_inflated_and_bounded(node: Node) -> None:

@@ -12,6 +12,7 @@ from raftmq.node.replica.leader.append import Acks
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import LEADERS, Node, refusal, running
 from tests.node.broker.fakes import CLUSTER_ID, TERM, Asked
+from tests.support.broker.produce_and_fetch import keys_of
 
 Produce = broker_pb2.ProduceRequest
 Fetch = broker_pb2.FetchRequest
@@ -19,12 +20,6 @@ Fetch = broker_pb2.FetchRequest
 
 def records(*values: bytes, key: bytes | None = None) -> list[types_pb2.Record]:
     return [types_pb2.Record(key=key, value=value) for value in values]
-
-
-def keys_of(partition: int, count: int) -> list[bytes]:
-    """`count` keys that belong to `partition` of three."""
-    found = [key for key in (b"key-%d" % n for n in range(1000)) if partition_for_key(key, 3) == partition]
-    return found[:count]
 
 
 HEADER = types_pb2.ResponseHeader(

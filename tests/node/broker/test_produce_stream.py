@@ -38,7 +38,7 @@ from raftmq.node.replica.leader.append import Ack, AppendRequest
 from raftmq.node.replica.resources import MemoryBudget
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, open_streams, refusal, running
-from tests.node.broker.test_produce_and_fetch import keys_of
+from tests.support.broker.produce_and_fetch import keys_of
 
 METHOD = "/raftmq.v1.Broker/ProduceStream"
 Request = broker_pb2.ProduceStreamRequest

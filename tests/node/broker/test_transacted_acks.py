@@ -17,7 +17,7 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, refusal, running
 from tests.node.broker.fakes import FakeQueues, FakeTransactions
-from tests.node.broker.test_work import Request, opened, result
+from tests.support.broker.work import Request, opened, result
 
 PRODUCER = 1001
 TRANSACTION = types_pb2.Transaction(id="till", producer_id=PRODUCER, producer_epoch=3)

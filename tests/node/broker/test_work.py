@@ -23,9 +23,9 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.broker.cluster import Node, open_streams, refusal, running
 from tests.node.broker.fakes import FakeQueues
+from tests.support.broker.work import Request, opened, result
 
 TOKEN = pack_token(0, 1, 7, bytes(16))
-Request = queue_pb2.WorkRequest
 ACK = Ack(Offset(8), 1, Term(2), LogIndex(9), 5, (NodeId(1), NodeId(2)), False, 0, 0, 0)
 
 
@@ -73,13 +73,6 @@ async def nodes(queues: Queues) -> AsyncIterator[list[Node]]:
         yield nodes
 
 
-async def opened(node: Node) -> Any:
-    call = cast(Any, node.queue.Work)()
-    subscription = queue_pb2.ReceiveRequest(topic="orders", group="billing", partition=0)
-    await call.write(Request(subscription=subscription))
-    return call
-
-
 def publish(number: int, size: int = 1, **values: Any) -> queue_pb2.WorkRequest:
     told: dict[str, Any] = {
         "topic": "orders",
@@ -93,13 +86,6 @@ def publish(number: int, size: int = 1, **values: Any) -> queue_pb2.WorkRequest:
 
 def ack(number: int) -> queue_pb2.WorkRequest:
     return Request(correlation_id=number, ack=queue_pb2.AckRequest(topic="orders", group="billing", tokens=[TOKEN]))
-
-
-async def result(call: Any) -> queue_pb2.VerdictResult:
-    answer = await call.read()
-    assert isinstance(answer, queue_pb2.WorkResponse), answer
-    assert answer.HasField("verdict")
-    return answer.verdict
 
 
 @pytest.mark.parametrize("asked", [0, 1])

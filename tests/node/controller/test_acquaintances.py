@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from raftmq.common.ids import CONTROLLER_GROUP, NodeId
+from raftmq.common.ids import NodeId
 from tests.node.controller.nodes import Nodes, running
-
-TIMEOUT_MS = 10_000
+from tests.support.controller.acquaintances import TIMEOUT_MS, lead, replace
 
 
 def test_a_node_that_never_heard_of_the_controllers_leader_asks_who_there_is() -> None:
@@ -35,24 +34,3 @@ def join(cluster: Nodes) -> int:
     cluster.do(leader, operations.add_node(NodeId(node.number), entry.host, entry.peer_port, TIMEOUT_MS))
     cluster.until(lambda: NodeId(node.number) in cluster.image(cluster.leader()).nodes)
     return node.number
-
-
-def replace(cluster: Nodes, going: int, joined: int) -> None:
-    """Drain `going`, whose vote on the metadata `joined` gets."""
-    leader = cluster.leader()
-    cluster.do(leader, cluster.assembly(leader).operations.drain_node(NodeId(going), TIMEOUT_MS))
-
-    def votes() -> bool:
-        voters = {voter.node for voter in cluster.group(cluster.leader()).node.membership.voters}
-        return joined in voters and going not in voters
-
-    cluster.until(votes, seconds=120)
-
-
-def lead(cluster: Nodes, wanted: int) -> bool:
-    """Whether `wanted` leads the controller; else its leader is asked to hand over."""
-    leader = cluster.leader()
-    if leader != wanted:
-        cluster.assembly(leader).host.transfer(CONTROLLER_GROUP, NodeId(wanted))
-        cluster.pass_time(1)
-    return leader == wanted

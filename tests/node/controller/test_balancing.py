@@ -17,11 +17,11 @@ from raftmq.core.metadata.image import MetadataImage, OperationState
 from raftmq.errors import PreconditionFailed
 from raftmq.node.controller.balancing import Balancing
 from raftmq.node.controller.operation_driver import Checked
-from tests.core.metadata.test_balance_plan import cluster as registered
-from tests.core.metadata.test_balance_plan import healthy, topic
-from tests.core.metadata.test_decisions import replayed
 from tests.node.controller.nodes import Nodes, running
-from tests.node.controller.test_operations import TIMEOUT_MS, ask, until_over
+from tests.support.controller.operations import TIMEOUT_MS, ask, until_over
+from tests.support.metadata.balance_plan import cluster as registered
+from tests.support.metadata.balance_plan import healthy, topic
+from tests.support.metadata.decisions import replayed
 
 
 @pytest.fixture

@@ -7,10 +7,8 @@ from collections.abc import Iterator, Sequence
 
 import pytest
 
-from raftmq.common.ids import NodeId
 from raftmq.core.metadata import nodes, topics
 from raftmq.core.metadata.events import Event, TopicDeleted
-from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.records.state import PoisonEntry
 from raftmq.errors import (
     AlreadyExists,
@@ -25,16 +23,13 @@ from raftmq.errors import (
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.controller.producer_ids import ALLOCATE_PRODUCER_IDS
 from tests.node.controller.nodes import Nodes, running
+from tests.support.controller.decisions_in_order import allocating
 
 
 @pytest.fixture
 def cluster() -> Iterator[Nodes]:
     with running() as nodes:
         yield nodes
-
-
-def allocating(image: MetadataImage) -> Sequence[Event]:
-    return nodes.allocate_producer_ids(image, NodeId(1))
 
 
 def first_ids(decided: list[Sequence[Event]]) -> list[int]:

@@ -10,7 +10,7 @@ from raftmq.core.metadata.events import TopicDeleted
 from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
 from raftmq.node.controller.queue_groups import QueueGroups
 from raftmq.settings import QueueSettings
-from tests.core.metadata.test_image import created, image_of
+from tests.support.metadata.image import created, image_of
 
 
 def test_who_asks_for_the_groups_of_a_topic_does_not_go_through_those_of_all() -> None:

@@ -19,7 +19,7 @@ from raftmq.node.broker.produce_once import former_counts
 from raftmq.v1 import admin_pb2, broker_pb2, types_pb2
 from tests.node.broker.fakes import topic_record
 from tests.node.controller.nodes import Nodes, running
-from tests.node.controller.test_unused import ask
+from tests.support.controller.unused import ask
 
 
 def grow(cluster: Nodes, partitions: int, *, validate_only: bool = False) -> TopicRecord:

@@ -15,8 +15,8 @@ from raftmq.errors import LeadershipLost, NotLeader, UnknownTopic
 from raftmq.node.controller.reconciler import Reconciler
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 from tests.node.controller.nodes import Nodes, running
-from tests.node.controller.test_decisions_in_order import allocating
-from tests.node.controller.test_unused import ask, call
+from tests.support.controller.decisions_in_order import allocating
+from tests.support.controller.unused import ask, call
 
 HEARTBEAT = 50_000
 

@@ -10,8 +10,8 @@ from raftmq.common.ids import NodeId
 from raftmq.core.metadata.image import OperationState
 from raftmq.core.metadata.topics import CreateTopic
 from tests.node.controller.nodes import ELECTION_MS, Nodes, running
-from tests.node.controller.test_operations import ask, until_over
-from tests.node.controller.test_recovery import produce, recover, repair, values
+from tests.support.controller.operations import ask, until_over
+from tests.support.controller.recovery import produce, recover, repair, values
 
 
 def stop_a_follower(cluster: Nodes, *, until_fenced: bool = True) -> int:

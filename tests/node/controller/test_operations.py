@@ -4,7 +4,6 @@ back."""
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
@@ -14,8 +13,7 @@ from raftmq.core.metadata.topics import CreateTopic
 from raftmq.errors import AlreadyExists, PreconditionFailed, RaftmqError, UnknownNode, UnknownTopic
 from raftmq.settings import TopicSettings
 from tests.node.controller.nodes import Nodes, running
-
-TIMEOUT_MS = 10_000
+from tests.support.controller.operations import TIMEOUT_MS, ask, move, spare, until_over
 
 
 @pytest.fixture
@@ -24,38 +22,13 @@ def cluster() -> Iterator[Nodes]:
         yield nodes
 
 
-def ask(cluster: Nodes, method: str, *arguments: Any) -> OperationRecord:
-    """Call a method of ``Operations`` on the controller's leader."""
-    leader = cluster.leader()
-    return cluster.do(leader, getattr(cluster.assembly(leader).operations, method)(*arguments, TIMEOUT_MS))
-
-
-def move(cluster: Nodes, topic: TopicRecord, source: int, target: int) -> OperationRecord:
-    return ask(cluster, "move_replica", topic.name, 0, NodeId(source), NodeId(target))
-
-
 def state(cluster: Nodes, operation: OperationRecord) -> OperationState:
     return cluster.image(cluster.leader()).operations[operation.id].state
-
-
-def until_over(cluster: Nodes, operation: OperationRecord, seconds: float = 60) -> OperationRecord:
-    def over() -> bool:
-        images = [cluster.image(number) for number in cluster.up()]
-        return any(operation.id in image.operations and image.operations[operation.id].is_over for image in images)
-
-    cluster.until(over, seconds)
-    return cluster.image(cluster.leader()).operations[operation.id]
 
 
 def replicas(cluster: Nodes, topic: TopicRecord) -> list[int]:
     partition = cluster.image(cluster.leader()).topics[topic.name].partitions[0]
     return sorted(replica.node for replica in partition.replicas)
-
-
-def spare(cluster: Nodes, topic: TopicRecord) -> int:
-    """The node without a replica."""
-    (free,) = set(cluster.nodes) - {replica.node for replica in topic.partitions[0].replicas}
-    return free
 
 
 @pytest.mark.parametrize("which", ["leader", "follower"])

@@ -7,60 +7,19 @@ from collections.abc import Iterator
 import pytest
 
 from raftmq.common.ids import CONTROLLER_GROUP, NodeId, StoreId
-from raftmq.core.metadata.image import OperationState, is_vacant
+from raftmq.core.metadata.image import is_vacant
 from raftmq.core.raft.forcing import era
 from raftmq.errors import PreconditionFailed
-from raftmq.node.controller.recovery import Plan
 from raftmq.node.storage.memory import MemoryStore
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
-
-TIMEOUT_MS = 10_000
+from tests.support.controller.recovery import plan, produce, recover, repair, values
 
 
 @pytest.fixture
 def cluster() -> Iterator[Nodes]:
     with running(nodes=3) as nodes:
         yield nodes
-
-
-def produce(cluster: Nodes, count: int, topic: str = "orders") -> None:
-    process, client = cluster.client()
-
-    async def work() -> None:
-        async with client, client.producer(topic) as producer:
-            for number in range(count):
-                await producer.send(b"%d" % number)
-
-    cluster.finish(process, work())
-
-
-def values(cluster: Nodes, topic: str = "orders") -> list[int]:
-    process, client = cluster.client()
-
-    async def work() -> list[int]:
-        async with client, client.consumer(topic, start="earliest", until="high_watermark") as consumer:
-            return sorted([int(record.value or b"-1") async for record in consumer])
-
-    return cluster.finish(process, work())
-
-
-def plan(cluster: Nodes, number: int) -> Plan:
-    return cluster.do(number, cluster.assembly(number).recovery.plan())[0]
-
-
-def recover(cluster: Nodes, number: int) -> Plan:
-    made = plan(cluster, number)
-    assert made.id
-    cluster.do(number, cluster.assembly(number).recovery.carry_out(made.id))
-    return made
-
-
-def repair(cluster: Nodes, number: int) -> None:
-    leader = cluster.leader()
-    operation = cluster.do(leader, cluster.assembly(leader).operations.repair_node(NodeId(number), TIMEOUT_MS))
-    cluster.until(lambda: cluster.image(leader).operations[operation.id].is_over, 60)
-    assert cluster.image(leader).operations[operation.id].state is OperationState.DONE
 
 
 def test_one_of_three_disks_is_left(cluster: Nodes) -> None:

@@ -9,7 +9,7 @@ from raftmq.common.ids import NodeId
 from raftmq.errors import NotReady, PreconditionFailed
 from raftmq.node.controller.recovery import SURVEY
 from tests.node.controller.nodes import Nodes, running
-from tests.node.controller.test_acquaintances import TIMEOUT_MS, lead, replace
+from tests.support.controller.acquaintances import TIMEOUT_MS, lead, replace
 
 
 def remove(cluster: Nodes, node: int) -> None:

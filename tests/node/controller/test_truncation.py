@@ -23,8 +23,8 @@ from raftmq.node.interfaces import DiskLevel, PutState, StateKind
 from raftmq.node.replica.snapshots import transfer
 from raftmq.testing.sim.world.node import PEER_PORT
 from tests.node.controller.nodes import Nodes, formed
-from tests.node.controller.test_operations import ask, move, spare, until_over
-from tests.node.controller.test_recovery import produce, recover, repair, values
+from tests.support.controller.operations import ask, move, spare, until_over
+from tests.support.controller.recovery import produce, recover, repair, values
 
 LOG_BYTES = 500
 

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from typing import Any
 
 import pytest
 
-from raftmq.common.auth.callers import NODE
 from raftmq.errors import UnknownTopic
-from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.controller.unused import UnusedTopics
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2, types_pb2
 from tests.node.controller.nodes import SECOND, Nodes, running
+from tests.support.controller.unused import ask, call
 
 UNUSED_S = 5
 PRODUCE = broker_pb2.ProduceRequest(topic="t", records=[types_pb2.Record(value=b"v")])
@@ -24,15 +22,6 @@ TOUCH = admin_pb2.DescribeTopicRequest(name="t", touch=True)
 def cluster() -> Iterator[Nodes]:
     with running() as nodes:
         yield nodes
-
-
-async def ask(cluster: Nodes, node: int, method: str, request: Any) -> Any:
-    context = CallContext.starting(50_000, NODE)
-    return await cluster.assembly(node).calls.call(f"/raftmq.v1.{method}", request, context)
-
-
-def call(cluster: Nodes, node: int, method: str, request: Any) -> Any:
-    return cluster.do(node, ask(cluster, node, method, request))
 
 
 def create(cluster: Nodes, unused_ms: int = 1_000 * UNUSED_S, replicas: int = 3) -> int:

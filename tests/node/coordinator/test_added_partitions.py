@@ -13,7 +13,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.internal.v1 import groups_pb2
 from raftmq.node.coordinator.added_partitions import LATE_MS
 from tests.node.broker.fakes import image_of, topic_record
-from tests.node.coordinator.test_coordinator import AT, ORDERS, Setting, setting
+from tests.support.coordinator.coordinator import AT, ORDERS, Setting, setting
 
 __all__ = ["setting"]
 

@@ -18,9 +18,9 @@ from raftmq.node.broker.transactions import TransactionClient
 from raftmq.node.coordinator.transaction_ends import TransactionEnds
 from raftmq.v1 import transactions_pb2, types_pb2
 from tests.node.controller.nodes import formed
-from tests.node.coordinator.test_transacted_offsets import GROUP, Groups
-from tests.node.coordinator.test_transacted_queues import Queues, values
-from tests.node.coordinator.test_transactions import SETTLES_S
+from tests.support.coordinator.transacted_offsets import GROUP, Groups
+from tests.support.coordinator.transacted_queues import Queues, values
+from tests.support.coordinator.transactions import SETTLES_S
 
 
 class Parts(Groups, Queues):

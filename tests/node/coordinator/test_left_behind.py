@@ -16,7 +16,7 @@ from raftmq.errors import StaleMember, UnknownMember
 from raftmq.node.coordinator.coordinator import HeartbeatResult, MemberHeartbeat
 from raftmq.settings import DepthLimit
 from tests.node.controller.nodes import formed
-from tests.node.coordinator.test_positions import Cluster
+from tests.support.coordinator.positions import Cluster
 
 NAME = "readers"
 SESSION_MS = 3_600_000

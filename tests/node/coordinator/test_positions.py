@@ -6,103 +6,17 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftmq.common.auth.callers import ANONYMOUS
-from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId
-from raftmq.core.consumer_groups.commands import Change, Commit, DeleteGroup
-from raftmq.core.consumer_groups.types import Position, TopicPartition
-from raftmq.core.metadata.image import TopicRecord
-from raftmq.core.metadata.queue_groups import SetQueueGroup
-from raftmq.core.metadata.topics import GROUPS_TOPIC, INTERNAL_PARTITIONS, CreateTopic
-from raftmq.core.records.batch import partition_for_key
+from raftmq.common.ids import CONTROLLER_GROUP, NodeId
+from raftmq.core.consumer_groups.commands import DeleteGroup
+from raftmq.core.metadata.topics import GROUPS_TOPIC, CreateTopic
 from raftmq.errors import InvalidArgument, NotLeader, NotReady, QueueFull
 from raftmq.internal.v1 import groups_pb2
-from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
-from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.leader.depth import FRESH_MS
-from raftmq.settings import DepthLimit, Overflow, QueueSettings, TopicSettings
+from raftmq.settings import DepthLimit, Overflow, TopicSettings
 from raftmq.testing.sim.world.network import Cut
-from raftmq.v1 import cluster_pb2
 from tests.limits import settings_for
-from tests.node.controller.nodes import Nodes, formed
-from tests.node.replica.appends import append
-from tests.node.replica.queue_calls import receive, settle, tokens_of
-from tests.node.replica.test_host import batch
-
-GROUP = GroupId(1)
-LIMIT = DepthLimit(max_records=3)
-NEWS_S = 8
-"""Of virtual time: within it a leader has asked all coordinators, and looked what may go."""
-
-
-class Cluster(Nodes):
-    """One topic of one partition, and coordinators of consumer groups."""
-
-    topic: TopicRecord
-
-    def begin(self, depth: DepthLimit) -> None:
-        leader = self.leader()
-        wish = CreateTopic("orders", partitions=1, replication_factor=3, settings=TopicSettings(**settings_for(depth)))
-        self.topic = self.do(leader, self.at(leader).create_topic(wish, 20_000))
-        self.do(leader, self.at(leader).ensure_groups_topic(20_000))
-        for coordinator in self.coordinators():
-            self.leader(coordinator)
-        self.pass_time(NEWS_S)
-
-    def coordinators(self) -> list[GroupId]:
-        return [partition.group for partition in self.image(self.leader()).topics[GROUPS_TOPIC].partitions]
-
-    def coordinator_of(self, name: str) -> GroupId:
-        return self.coordinators()[partition_for_key(name.encode(), INTERNAL_PARTITIONS)]
-
-    def change(self, name: str, change: Change) -> None:
-        at = self.coordinator_of(name)
-        leader = self.leader(at)
-        self.do(leader, self.assembly(leader).coordinator.change(at, name, change, 10_000))
-
-    def commit(self, name: str, offset: int) -> None:
-        key = TopicPartition(self.topic.topic_id, 0)
-        self.change(name, Commit("", 0, ((key, Position(offset)),)))
-        self.pass_time(NEWS_S)
-
-    def produce(self, count: int, limit: DepthLimit = LIMIT) -> list[Ack]:
-        lead = self.leader(GROUP)
-        host = self.assembly(lead).host
-        return [self.do(lead, append(host, GROUP, batch(b"v"), Acks.ALL, 2, 5_000, None, limit)) for _ in range(count)]
-
-    def restraints(self) -> list[cluster_pb2.Restraint]:
-        """What the partition's leader says of who holds producers back."""
-        lead = self.leader(GROUP)
-        answer = self.do(lead, self.assembly(lead).calls.serve(DESCRIBE_CLUSTER, b"", 5_000, ANONYMOUS))
-        return list(cluster_pb2.DescribeClusterResponse.FromString(answer).view.restraints)
-
-    def keep_for_all(self) -> None:
-        """The topic gets a queue group that removes what all groups are done with."""
-        leader = self.leader()
-        wish = SetQueueGroup("orders", "workers", QueueSettings(retention="all_groups"))
-        self.do(leader, self.at(leader).queue_groups.set(wish, 10_000))
-
-    def work_off(self) -> int:
-        """How many messages the queue group had, and has acknowledged."""
-        lead = self.leader(GROUP)
-        queues, group = self.assembly(lead).queues, next(iter(self.image(lead).queue_groups.values()))
-        received = self.do(lead, receive(queues, group))
-        claims = tokens_of(received)
-        self.do(lead, settle(queues, group, claims))
-        return len(claims)
-
-    def silence(self, coordinator: GroupId, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The leader of the topic can ask it no more."""
-        host = self.assembly(self.leader(GROUP)).host
-        asked = host.leader_of
-        monkeypatch.setattr(host, "leader_of", lambda group: None if group == coordinator else asked(group))
-
-    def group_start(self) -> int:
-        """Where a new group is told to begin."""
-        lead = self.leader(GROUP)
-        return self.do(lead, self.assembly(lead).host.bounds(GROUP, 5_000)).group_start_offset
-
-    def log_start(self) -> int:
-        return self.group(self.leader(GROUP), GROUP).machine.log_start_offset
+from tests.node.controller.nodes import formed
+from tests.support.coordinator.positions import GROUP, LIMIT, NEWS_S, Cluster
 
 
 @pytest.fixture

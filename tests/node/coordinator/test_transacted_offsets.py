@@ -9,23 +9,10 @@ import pytest
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.core.records.batch import partition_for_key
 from raftmq.errors import FencedProducer, NotReady, PreconditionFailed
-from raftmq.v1 import groups_pb2, transactions_pb2, types_pb2
+from raftmq.v1 import transactions_pb2
 from tests.node.controller.nodes import formed
-from tests.node.coordinator.test_transactions import SETTLES_S, Cluster
-
-GROUP = "readers"
-
-
-class Groups(Cluster):
-    def commit(self, offset: int, transaction: types_pb2.Transaction | None = None) -> None:
-        request = groups_pb2.CommitOffsetsRequest(group=GROUP, transaction=transaction)
-        request.offsets.add(topic="orders", partition=0, offset=offset)
-        self.call("Groups.CommitOffsets", request, groups_pb2.CommitOffsetsResponse)
-
-    def committed(self, *, despite: bool = False) -> list[int]:
-        request = groups_pb2.FetchOffsetsRequest(group=GROUP, despite_transactions=despite)
-        answer = self.call("Groups.FetchOffsets", request, groups_pb2.FetchOffsetsResponse)
-        return [one.offset for one in answer.offsets]
+from tests.support.coordinator.transacted_offsets import GROUP, Groups
+from tests.support.coordinator.transactions import SETTLES_S
 
 
 @pytest.fixture

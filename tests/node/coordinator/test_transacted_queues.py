@@ -8,46 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from raftmq.errors import FencedProducer, TransactionAborted
-from raftmq.server.observe.lasting import Outcomes
-from raftmq.server.observe.metrics import Readings
-from raftmq.server.observe.queues import collect
-from raftmq.v1 import queue_pb2, types_pb2
 from tests.node.controller.nodes import formed
-from tests.node.coordinator.test_transactions import SETTLES_S, Cluster
-
-GROUP = "packing"
-
-
-class Queues(Cluster):
-    """Everything is in partition 0."""
-
-    def receive(self, wait_s: int = 1) -> list[queue_pb2.QueueMessage]:
-        request = queue_pb2.ReceiveRequest(topic="orders", group=GROUP, partition=0, max_messages=100)
-        request.max_wait.FromSeconds(wait_s)
-        return list(self.call("Queue.Receive", request, queue_pb2.ReceiveResponse).messages)
-
-    def ack(
-        self, messages: list[queue_pb2.QueueMessage], transaction: types_pb2.Transaction | None = None
-    ) -> list[str]:
-        """Why any of them was not acknowledged."""
-        tokens = [message.token for message in messages]
-        request = queue_pb2.AckRequest(topic="orders", group=GROUP, tokens=tokens, transaction=transaction)
-        answer = self.call("Queue.Ack", request, queue_pb2.AckResponse)
-        return [failure.error.reason for failure in answer.failures]
-
-    def counts(self) -> tuple[int, int, int, int]:
-        """Messages that are unseen, ready, leased, done."""
-        request = queue_pb2.DescribeGroupRequest(topic="orders", group=GROUP, partitions=[0])
-        (found,) = self.call("Queue.DescribeGroup", request, queue_pb2.DescribeGroupResponse).partitions
-        return found.unseen, found.ready, found.leased, found.done
-
-    def metrics(self) -> tuple[float, float]:
-        """How many messages are in a state, and how many there are, as partition 0's leader tells it."""
-        group = self.image(self.leader()).topics["orders"].partitions[0].group
-        readings = Readings()
-        collect(readings, self.assembly(self.leader(group)), Outcomes())
-        found = {family.name: sum(sample.value for sample in family.samples) for family in readings.families()}
-        return found["raftmq_queue_records"], found["raftmq_queue_offsets"]
+from tests.support.coordinator.transacted_queues import Queues, values
+from tests.support.coordinator.transactions import SETTLES_S
 
 
 @pytest.fixture
@@ -55,10 +18,6 @@ def cluster() -> Iterator[Queues]:
     with formed(Queues()) as cluster:
         cluster.begin()
         yield cluster
-
-
-def values(messages: list[queue_pb2.QueueMessage]) -> list[str]:
-    return [message.record.value.decode() for message in messages]
 
 
 def test_messages_are_done_together_with_what_was_made_of_them(cluster: Queues) -> None:

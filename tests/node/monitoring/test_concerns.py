@@ -16,7 +16,7 @@ from raftmq.node.broker.monitoring.activity import declared_name, progress
 from raftmq.node.broker.monitoring.trends import SAMPLES, QueueSample, QueueTrends
 from raftmq.v1 import monitoring_pb2 as wire
 from raftmq.v1.transactions_pb2 import TransactionListing
-from tests.node.monitoring.test_explaining import snapshot
+from tests.support.monitoring.explaining import snapshot
 
 KEY = (1, 7)
 LONG, SHORT = timedelta(minutes=40), timedelta(seconds=20)

@@ -7,15 +7,8 @@ from dataclasses import replace
 import pytest
 
 from raftmq.common.health.health import Level, Snapshot
-from raftmq.common.health.joining import Survey
 from raftmq.common.health.types import (
-    ClusterDescription,
-    ClusterNodeDescription,
-    NodeDescription,
-    NodeLink,
-    NodeView,
     OperationDescription,
-    PartitionDescription,
     Restraint,
     TopicDescription,
 )
@@ -23,33 +16,9 @@ from raftmq.node.broker.monitoring import explaining
 from raftmq.node.broker.monitoring.explaining import Explanation, duration
 from raftmq.node.broker.monitoring.explaining_groups import explain_group, explain_queue
 from raftmq.v1 import groups_pb2, queue_pb2
+from tests.support.monitoring.explaining import PARTITION, TOPIC, snapshot
 
 NOW = 1_000_000_000
-PARTITION = PartitionDescription(0, 7, 1, 4, (1, 2, 3), (1, 2, 3))
-TOPIC = TopicDescription("orders", 1, (PARTITION,), 3, min_in_sync_replicas=2)
-
-
-def nodes(**changes: object) -> tuple[ClusterNodeDescription, ...]:
-    info = {node: NodeDescription(node, "h", 9400 + node, "", fenced=False) for node in (1, 2, 3)}
-    made = [ClusterNodeDescription(info[node], 1, 0, 1, 3, controller_voter=True, disk="ample") for node in (1, 2, 3)]
-    return tuple(replace(node, **changes) if node.info.node_id == 2 else node for node in made)  # type: ignore[arg-type]
-
-
-def snapshot(
-    *silent: int, topic: TopicDescription = TOPIC, heard: bool = False, restraints: tuple[Restraint, ...] = (),
-    **changes: object,
-) -> Snapshot:  # fmt: skip
-    """`changes`: of node 2."""
-    cluster = ClusterDescription("c", "shop", nodes(**changes), 1, 3, (topic,))
-    up = [node for node in (1, 2, 3) if node not in silent]
-    links = tuple(NodeLink(node, connected=heard or node in up, heard=heard or node in up) for node in (1, 2, 3))
-    views = {
-        node: replace(cluster, view=NodeView(node, "1", tuple(link for link in links if link.node_id != node), 5,
-                                             restraints=restraints if node == 1 else ()))
-        for node in up
-    }  # fmt: skip
-    survey = Survey(views, dict.fromkeys(silent, "no answer"), dict.fromkeys(up, ()) | dict.fromkeys(silent))
-    return Snapshot(cluster, survey.replicas, {}, survey)
 
 
 def partition(**changes: object) -> TopicDescription:

@@ -7,7 +7,7 @@ from raftmq.core.metadata.topics import CreateTopic
 from raftmq.node.replica.log import MAX_DRIFT_MS, LogClock
 from raftmq.settings import TopicSettings
 from tests.node.controller.nodes import formed
-from tests.node.replica.test_host import GROUP, Partition
+from tests.support.replica.host import GROUP, Partition
 
 DAY_MS = 86_400_000
 

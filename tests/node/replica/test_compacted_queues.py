@@ -13,8 +13,8 @@ from raftmq.node.replica.queues.requests import SettleKind
 from raftmq.settings import QueueSettings
 from tests.node.controller.nodes import formed
 from tests.node.replica.queue_calls import receive, settle, tokens_of
-from tests.node.replica.test_compacted_reading import GROUP, Table
-from tests.node.replica.test_queue_holding import TRIMMED_S, Queue
+from tests.support.replica.compacted_reading import GROUP, Table
+from tests.support.replica.queue_holding import TRIMMED_S, Queue
 
 PRICES = {0: b"a", 1: b"b", 2: b"c"}
 """Values by key, which is also the offset."""

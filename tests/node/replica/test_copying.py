@@ -14,9 +14,9 @@ from raftmq.node.interfaces import SnapshotEnd, SnapshotHead
 from raftmq.node.replica.snapshots import backup_reader
 from raftmq.node.replica.snapshots.backup_reader import AT_ONCE, LogCopies
 from raftmq.node.replica.snapshots.outgoing import digest
-from tests.node.replica.test_snapshot_transfer import Disk
-from tests.node.replica.test_snapshots import comes_back
 from tests.node.replica.world import GROUP, World
+from tests.support.replica.snapshot_transfer import Disk
+from tests.support.replica.snapshots import comes_back
 
 FIRST = LogIndex(1)
 

@@ -10,27 +10,12 @@ import pytest
 from raftmq.common.ids import Generation, LogIndex, NodeId
 from raftmq.core.raft.types import Membership
 from raftmq.errors import DataLoss
-from raftmq.node.interfaces import ReplicaRow
-from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.rows import may_rebuild
 from tests.node.controller.nodes import formed
-from tests.node.replica.test_host import GROUP, Partition
 from tests.node.replica.world import World
 from tests.node.storage.build import MEMBERS, replica_id, row
-
-COUNT = 12
-
-
-def filled(nodes: int = 3, seed: int = 1, tail_bytes: int = 1 << 20) -> tuple[World, int]:
-    """A group with a log, equal everywhere."""
-    world = World(nodes=nodes, seed=seed, tail_bytes=tail_bytes).create_group()
-    leader = world.elect()
-    for number in range(COUNT):
-        answers = world.produce(leader, b"%d" % number * 100, min_in_sync=nodes // 2 + 1)
-        assert world.run(5_000, until=lambda found=answers: bool(found))  # type: ignore[misc]
-        assert isinstance(answers[0], Ack)
-    assert world.run(5_000, until=world.equal)
-    return world, leader
+from tests.support.replica.damage import COUNT, filled, stored, whole_again
+from tests.support.replica.host import GROUP, Partition
 
 
 def damage(world: World, number: int, index: int = 5) -> Generation:
@@ -39,20 +24,10 @@ def damage(world: World, number: int, index: int = 5) -> Generation:
     return generation
 
 
-def stored(world: World, number: int) -> ReplicaRow:
-    (found,) = world.nodes[NodeId(number)].store.replicas()
-    return found
-
-
 def held(world: World, number: int, generation: Generation) -> int:
     """Entries of a generation on a node's disk."""
     logs = world.nodes[NodeId(number)].store._image.logs
     return len(logs[generation].entries) if generation in logs else 0
-
-
-def whole_again(world: World, number: int) -> bool:
-    known = stored(world, number)
-    return world.equal() and not known.suspect and known.damaged is None
 
 
 # -- at the start ------------------------------------------------------------------------------------------------------

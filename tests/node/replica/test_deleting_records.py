@@ -6,22 +6,16 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftmq.common.ids import Offset
 from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.errors import OffsetOutOfRange, PreconditionFailed
 from raftmq.node.replica.leader.append import Acks
 from raftmq.settings import QueueSettings
 from tests.node.controller.nodes import formed
-from tests.node.replica.test_host import GROUP, Partition
-from tests.node.replica.test_queue_holding import Queue
+from tests.support.replica.deleting_records import delete
+from tests.support.replica.host import GROUP, Partition
+from tests.support.replica.queue_holding import Queue
 
 RECORDS = 10
-
-
-def delete(cluster: Partition, before: int) -> int:
-    lead = cluster.lead
-    cluster.checker.histories.deleted_below[GROUP] = Offset(before)
-    return cluster.do(lead, cluster.host(lead).delete_records(GROUP, Offset(before), 5_000)).log_start_offset
 
 
 @pytest.fixture

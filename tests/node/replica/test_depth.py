@@ -28,16 +28,9 @@ from raftmq.testing.sim.invariants import log
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
 from tests.node.replica.appends import append, extents_of
-from tests.node.replica.test_host import GROUP, Partition, error
 from tests.node.storage.build import LogBuilder, sealed
-
-SIZE = 100
-"""Bytes of a payload in these logs."""
-
-
-def batch(count: int = 1, priority: int = 0) -> CheckedBatch:
-    records = [types_pb2.Record(value=b"x" * SIZE, priority=priority) for _ in range(count)]
-    return check_batch(make_batch(records), max_batch_bytes=1 << 20)
+from tests.support.replica.depth import SIZE, batch
+from tests.support.replica.host import GROUP, Partition, error
 
 
 def entries(counts: list[int], wall_ms: int = 0) -> list[LogEntry]:

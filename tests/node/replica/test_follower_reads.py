@@ -11,7 +11,7 @@ from raftmq.errors import NotLeader, NotReady, OffsetOutOfRange
 from raftmq.node.replica.leader.append import Acks
 from raftmq.node.replica.reading import Fetched
 from tests.node.controller.nodes import formed
-from tests.node.replica.test_host import GROUP, Partition
+from tests.support.replica.host import GROUP, Partition
 
 
 @pytest.fixture

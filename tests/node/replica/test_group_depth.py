@@ -26,7 +26,7 @@ from tests.limits import settings_for
 from tests.node.controller.nodes import formed
 from tests.node.replica.appends import append, request
 from tests.node.replica.queue_calls import ask, publish, receive, tokens_of
-from tests.node.replica.test_queue_holding import GROUP, Queue
+from tests.support.replica.queue_holding import GROUP, Queue
 
 DROPPING = (Overflow.DROP_OLDEST, Overflow.SAMPLE, Overflow.DROP_LOWEST_PRIORITY)
 

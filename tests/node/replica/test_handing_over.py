@@ -3,39 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
 
 import pytest
 
-from raftmq.common.ids import LeaseId, NodeId, Offset
-from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.common.ids import LeaseId, Offset
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import Extend, Extended, Hold, Settle, SettleKind
 from raftmq.core.records.batch import check_batch, make_batch
 from raftmq.errors import DeadlineExceeded, MessageTooLarge, NotLeader, Outcome
 from raftmq.node.replica.leader.append import Ack
-from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.queues.local_queues import LocalQueues
 from raftmq.node.replica.queues.queue_leader import ENTRY_BYTES
 from raftmq.node.replica.queues.requests import DeliveryToken, PublishRequest, SettleRequest
-from raftmq.node.replica.queues.settings import SettingsContext
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
 from tests.node.replica.appends import request
-from tests.node.replica.test_verdicts_with_batch import GROUP, SECRET, depths, leased
 from tests.node.replica.world import GROUP as PARTITION
-from tests.node.replica.world import World
+from tests.support.replica.handing_over import drive, host_of
+from tests.support.replica.verdicts_with_batch import GROUP, SECRET, depths, leased
 
 RECORD = QueueGroupRecord(int(GROUP), 1, "workers", QueueSettings())
 LIMIT_MS = 60_000
-
-
-def host_of(world: World) -> LocalQueues:
-    replicas = world.nodes[NodeId(world.elect())].replicas
-
-    reader: Any = None
-    log = LocalPartitions(replicas, reader, world.time, 1 << 20)
-    return LocalQueues(log, world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
 
 
 def handover(offset: int, value: bytes, key: bytes = b"", limit_ms: int = LIMIT_MS) -> PublishRequest:
@@ -43,14 +31,6 @@ def handover(offset: int, value: bytes, key: bytes = b"", limit_ms: int = LIMIT_
     tokens = [DeliveryToken(1, offset, SECRET)]
     acks = SettleRequest(tokens, SettleKind.ACK, limit_ms, processed_keys=[key] if key else [])
     return PublishRequest(acks, request(batch))
-
-
-async def drive(world: World, *tasks: asyncio.Task[Any]) -> None:
-    """Let both the loop and the world go on until the tasks are done."""
-    while not all(task.done() for task in tasks):
-        for _ in range(10):
-            await asyncio.sleep(0)
-        world.run(1)
 
 
 def hand_over(host: LocalQueues, what: PublishRequest) -> asyncio.Task[Ack | list[int]]:

@@ -18,8 +18,8 @@ from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
 from tests.node.replica.appends import append, request
 from tests.node.replica.queue_calls import publish, receive, settle, tokens_of
-from tests.node.replica.test_depth import batch
-from tests.node.replica.test_queue_holding import GROUP, Queue
+from tests.support.replica.depth import batch
+from tests.support.replica.queue_holding import GROUP, Queue
 
 LIMIT = DepthLimit(max_records=3, overflow=Overflow.BLOCK)
 LEASE_MS = 30_000

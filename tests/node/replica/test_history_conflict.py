@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftmq.common.ids import NodeId
 from raftmq.node.replica.leader.append import Ack
-from tests.node.replica.test_damage import filled, whole_again
 from tests.node.replica.world import World
+from tests.support.replica.damage import filled, whole_again
 
 
 def produce(world: World, value: bytes) -> None:

@@ -17,7 +17,7 @@ from raftmq.node.replica.queues.requests import DeliveryToken, Received, Receive
 from raftmq.settings import QueueSettings
 from tests.node.controller.nodes import formed
 from tests.node.replica.queue_calls import ask
-from tests.node.replica.test_queue_holding import GROUP, Queue
+from tests.support.replica.queue_holding import GROUP, Queue
 
 LEASE_MS = 30_000
 

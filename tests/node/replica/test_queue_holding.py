@@ -7,82 +7,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from raftmq.common.ids import GroupId, Offset
-from raftmq.core.metadata.queue_groups import QueueGroupRecord, SetQueueGroup
-from raftmq.core.metadata.topics import CreateTopic
-from raftmq.core.partition.machine import PartitionMachine
+from raftmq.common.ids import Offset
+from raftmq.core.metadata.queue_groups import SetQueueGroup
 from raftmq.core.partition.queues import machine
 from raftmq.core.records.batch import check_batch, make_batch
-from raftmq.errors import DataLoss
-from raftmq.node.interfaces import BatchRow
 from raftmq.node.replica.leader.append import Acks
 from raftmq.node.replica.queues import maintenance
 from raftmq.node.replica.queues.peek import RedriveCount
-from raftmq.node.replica.queues.records import Records
-from raftmq.node.replica.queues.requests import SettleKind
-from raftmq.settings import QueueSettings, TopicSettings
+from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
 from tests.node.replica.appends import append
 from tests.node.replica.queue_calls import ask, receive, redrive, settle, tokens_of
-from tests.node.replica.test_host import Partition
-
-GROUP = GroupId(1)
-TRIMMED_S = 8
-"""Of virtual time: within it a leader has looked several times what may go."""
-
-
-class Queue(Partition):
-    """One partition that keeps next to nothing, and a queue group."""
-
-    def form(self, retention_bytes: int = 1) -> None:
-        leader = self.leader()
-        wish = CreateTopic(
-            "orders", partitions=1, replication_factor=3, settings=TopicSettings(retention_bytes=retention_bytes)
-        )
-        self.do(leader, self.at(leader).create_topic(wish, 20_000))
-        self.do(leader, self.at(leader).queue_groups.set(SetQueueGroup("orders", "workers"), 10_000))
-
-    @property
-    def known(self) -> QueueGroupRecord:
-        return next(iter(self.image(self.lead).queue_groups.values()))
-
-    @property
-    def machine(self) -> PartitionMachine:
-        machine = self.group(self.lead, GROUP).machine
-        assert isinstance(machine, PartitionMachine)
-        return machine
-
-    def park(self, values: list[bytes]) -> None:
-        """Append these records, one by one, and park each."""
-        for value in values:
-            self.produce(self.lead, value)
-            self.park_next()
-
-    def park_next(self) -> None:
-        """Park the one message that is there."""
-        lead = self.lead
-        queues = self.assembly(lead).queues
-        received = self.do(lead, receive(queues, self.known))
-        claims = tokens_of(received)
-        assert len(claims) == 1
-        self.do(lead, settle(queues, self.known, claims, SettleKind.PARK))
-
-    def damage(self, offsets: set[int]) -> None:
-        """Reads for the queue of these fail on the leader, for as long as they are among `offsets`."""
-        records = self.assembly(self.lead).queues.leader(GROUP).records
-        read = records._read
-
-        async def damaged(offset: Offset, max_bytes: int) -> list[BatchRow]:
-            if offset in offsets:
-                raise DataLoss(f"offset {offset} fails its checksum")
-            return [row for row in await read(offset, max_bytes) if row.base_offset not in offsets]
-
-        self.assembly(self.lead).queues.leader(GROUP).records = Records(damaged, records._held, records._cache)
-
-    def limit(self, size: int) -> None:
-        for number in self.nodes:
-            self.assembly(number)._queue_maintenance.held_bytes_max = size
+from tests.support.replica.queue_holding import GROUP, TRIMMED_S, Queue
 
 
 @pytest.fixture

@@ -20,10 +20,10 @@ from raftmq.node.replica.queues.requests import DeliveryToken, ExtendRequest, Se
 from raftmq.settings import QueueSettings
 from tests.clock import LoopClock
 from tests.core.partition.queues.build import Partition
-from tests.node.replica.test_handing_over import drive, host_of
-from tests.node.replica.test_verdicts_with_batch import GROUP, SECRET, leased
 from tests.node.replica.world import GROUP as PARTITION
 from tests.node.replica.world import World
+from tests.support.replica.handing_over import drive, host_of
+from tests.support.replica.verdicts_with_batch import GROUP, SECRET, leased
 
 RECORD = QueueGroupRecord(int(GROUP), 1, "workers", QueueSettings())
 LIMIT_MS = 60_000

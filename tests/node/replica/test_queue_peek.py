@@ -17,7 +17,7 @@ from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
 from tests.node.replica import queue_calls
 from tests.node.replica.appends import append
-from tests.node.replica.test_queue_holding import GROUP, Queue
+from tests.support.replica.queue_holding import GROUP, Queue
 
 FAR_MS = 4_000_000_000_000
 

@@ -19,8 +19,8 @@ from raftmq.v1 import types_pb2
 from tests.node.controller.nodes import formed
 from tests.node.replica import appends
 from tests.node.replica.queue_calls import ask, peek, settle, tokens_of, unrouted
-from tests.node.replica.test_queue_holding import GROUP, Queue
-from tests.node.replica.test_queue_records import compressed, garbage
+from tests.support.replica.queue_holding import GROUP, Queue
+from tests.support.replica.queue_records import compressed, garbage
 
 MIB = 1024 * 1024
 LARGE = 12

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import lz4.frame
 import pytest
 
 from raftmq.common.ids import LogIndex, Offset, QueueId, Term, WallMs
@@ -28,6 +27,7 @@ from raftmq.node.replica.queues.records import (
 from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
 from tests.clock import LoopClock
+from tests.support.replica.queue_records import compressed, garbage
 
 MIB = 1024 * 1024
 MOST = 16 * MIB
@@ -37,15 +37,6 @@ SMALLEST, LARGEST = -(2**63), 2**63 - 1
 def row(base: int, batch: types_pb2.RecordBatch) -> BatchRow:
     header = batch.header.SerializeToString()
     return BatchRow(Offset(base), batch.header.count, LogIndex(base + 1), Term(1), WallMs(7), header, batch.records)
-
-
-def garbage(count: int) -> types_pb2.RecordBatch:
-    """A batch that passes every check of the broker: only who inflates it sees what it is."""
-    batch = make_batch([types_pb2.Record(value=b"x")] * count)
-    batch.header.codec = types_pb2.CODEC_LZ4
-    batch.records = lz4.frame.compress(b"\xff" * batch.header.raw_size, store_size=True)
-    batch.header.ClearField("crc32c")
-    return batch
 
 
 @pytest.mark.parametrize(
@@ -88,11 +79,6 @@ async def test_a_batch_that_cannot_be_read_has_records_all_the_same() -> None:
         kept = unpack_held(offset, pack_held(batch, offset))
         place = offset - batch.base_offset
         assert kept == replace(batch, base_offset=offset, records=[batch.records[place]], size=kept.size)
-
-
-def compressed(mebibytes: int) -> types_pb2.RecordBatch:
-    """So much, in next to no bytes of the log."""
-    return make_batch([types_pb2.Record(value=bytes(1 << 20))] * mebibytes, codec=types_pb2.CODEC_ZSTD)
 
 
 @pytest.mark.parametrize(

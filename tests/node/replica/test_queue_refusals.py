@@ -31,8 +31,8 @@ from raftmq.node.replica.queues.requests import DeliveryToken, ExtendRequest, Gr
 from tests.node.controller.nodes import formed
 from tests.node.replica.appends import request
 from tests.node.replica.queue_calls import ask, peek, publish, receive, redrive, settle, tokens_of, unrouted
-from tests.node.replica.test_host import batch
-from tests.node.replica.test_queue_holding import GROUP, Queue
+from tests.support.replica.host import batch
+from tests.support.replica.queue_holding import GROUP, Queue
 
 LIMIT_MS = 5_000
 SECRET = bytes(16)

@@ -19,8 +19,8 @@ from raftmq.node.replica.leader.transactions import Enlistment, TransactionEnd
 from raftmq.node.replica.queues.local_queues import LocalQueues
 from raftmq.node.replica.queues.queue_leader import QueueLeader
 from raftmq.node.replica.queues.settings import SettingsContext
-from tests.node.replica.test_verdicts_with_batch import GROUP, SECRET, depths, leased
 from tests.node.replica.world import GROUP as PARTITION
+from tests.support.replica.verdicts_with_batch import GROUP, SECRET, depths, leased
 
 SHOP = ProducerId(7)
 

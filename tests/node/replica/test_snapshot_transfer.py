@@ -5,46 +5,20 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import replace
-from typing import TypeVar
 
 import pytest
 
-from raftmq.common.ids import Generation, GroupId, LogIndex, NodeId
-from raftmq.core.records.entry import LogEntry
+from raftmq.common.ids import GroupId, LogIndex, NodeId
 from raftmq.errors import DataLoss, Overloaded, Unavailable
-from raftmq.node.interfaces import SnapshotEntries, SnapshotPart, StorageError, Store, TrimBefore, TrimPoint
+from raftmq.node.interfaces import SnapshotEntries, SnapshotPart, TrimBefore, TrimPoint
 from raftmq.node.replica.snapshots import transfer
 from raftmq.node.replica.snapshots.install import SnapshotFetch
 from raftmq.node.replica.snapshots.transfer import AT_ONCE, SnapshotReceiver, SnapshotSender
-from tests.node.replica.test_snapshots import comes_back, generations, give, lagging, left_behind
 from tests.node.replica.world import GROUP, World
-
-T = TypeVar("T")
+from tests.support.replica.snapshot_transfer import Disk
+from tests.support.replica.snapshots import comes_back, generations, give, lagging, left_behind
 
 FAST = 1 << 40
-
-
-class Disk:
-    """Reads a node's log as the driver does."""
-
-    def __init__(self, world: World, number: int) -> None:
-        self._store = world.nodes[NodeId(number)].store
-
-    async def read_entries(
-        self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
-    ) -> list[LogEntry]:
-        await asyncio.sleep(0)
-        try:
-            return self._store.read_entries(generation, first, last, max_bytes)
-        except StorageError as error:
-            raise DataLoss("gone") from error
-
-    async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
-        await asyncio.sleep(0)
-        try:
-            return work(self._store)
-        except StorageError as error:
-            raise DataLoss("gone") from error
 
 
 def sender(world: World, number: int, bytes_per_s: int = FAST) -> SnapshotSender:

@@ -20,48 +20,10 @@ from raftmq.node.replica.log_maintenance import Retention
 from raftmq.node.replica.rows import fresh_row, next_generation
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from raftmq.node.replica.snapshots.outgoing import capture_snapshot
-from tests.node.replica.test_trimming import BATCH, TRIM_INTERVAL, WAITED_FOR, check_disk, fill
 from tests.node.replica.world import GROUP, World
 from tests.node.storage.build import sealed
-
-
-def left_behind(seed: int = 1, batches: int = 60) -> tuple[World, int, int]:
-    """A world whose leader has trimmed what the one that is down would need: (world, leader, the other)."""
-    world = World(seed=seed).create_group()
-    leader = world.elect()
-    fill(world, leader, 5)
-    world.run(1_000)
-    away = next(n for n in (1, 2, 3) if n != leader)
-    world.crash(away)
-    world.run(WAITED_FOR)
-    world.retain(Retention(size_bytes=20 * BATCH))
-    fill(world, leader, batches)
-    world.run(2 * TRIM_INTERVAL)
-    leader = world.elect()
-    assert world.group(leader).row.raft_start > 20
-    return world, leader, away
-
-
-def generations(world: World, number: int) -> set[int]:
-    """What the disk of a node holds logs or state of."""
-    image = world.nodes[NodeId(number)].store._image
-    return {generation for generation, log in image.logs.items() if log.entries} | {
-        generation for generation, rows in image.states.items() if rows
-    }
-
-
-def check_whole(world: World, number: int) -> None:
-    """The replica's disk is in order, and nothing lies on it that belongs to nobody."""
-    check_disk(world, number)
-    assert generations(world, number) == {world.group(number).row.generation}
-    assert world.group(number).row.installing is None
-
-
-def comes_back(world: World) -> None:
-    assert world.run(60_000, world.equal), world.describe()
-    world.run(1_000)
-    for number in world.nodes:
-        check_whole(world, number)
+from tests.support.replica.snapshots import comes_back, generations, give, lagging, left_behind, parts_for
+from tests.support.replica.trimming import BATCH, TRIM_INTERVAL, WAITED_FOR, fill
 
 
 def test_a_replica_away_for_longer_than_retention_comes_back_by_snapshot() -> None:
@@ -351,34 +313,6 @@ def test_entries_are_kept_for_a_replica_that_is_fetching() -> None:
         assert world.group(leader).row.raft_start == start
     comes_back(world)
     assert world.fetches[0] == first
-
-
-def parts_for(world: World, source: int) -> list[SnapshotPart]:
-    group, store = world.group(source), world.nodes[NodeId(source)].store
-    cut = capture_snapshot(group, LogIndex(0))
-    assert cut is not None
-    entries = store.read_entries(cut.generation, cut.head.first_index, cut.head.meta.index, 1 << 30)
-    return [cut.head, *(SnapshotEntries((entry,)) for entry in entries), *cut.ending()]
-
-
-def give(world: World, target: int, parts: list[SnapshotPart]) -> None:
-    """Have `target` take the parts of a snapshot, one by one."""
-    for part in parts:
-        world.nodes[NodeId(target)].replicas.installer.take(GROUP, part, lambda: None)
-        world.run(10)
-
-
-def lagging(batches: int = 0) -> tuple[World, int, int, list[SnapshotPart]]:
-    """A world with a follower that lags, cut off, behind a log that nobody trims: (.., leader, follower, parts).
-    It has `batches`."""
-    world = World().create_group()
-    leader = world.elect()
-    fill(world, leader, batches)
-    world.run(1_000)
-    follower = next(n for n in (1, 2, 3) if n != leader)
-    world.cut_off(follower)
-    fill(world, leader, 10)
-    return world, leader, follower, parts_for(world, leader)
 
 
 def test_a_snapshot_that_leads_nowhere_is_not_even_begun() -> None:

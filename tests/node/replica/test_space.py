@@ -19,8 +19,8 @@ from raftmq.node.replica.leader.append import Ack, Acks
 from raftmq.node.replica.log_maintenance import Retention
 from raftmq.node.replica.resources import Space, SpaceWatch, Watermark, measure
 from tests.node.controller.nodes import formed
-from tests.node.replica.test_host import GROUP, Partition
 from tests.node.replica.world import World
+from tests.support.replica.host import GROUP, Partition
 
 AMPLE, LOW, FULL = DiskLevel
 CAPACITY = 10_000

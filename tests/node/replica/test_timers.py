@@ -10,9 +10,9 @@ from raftmq.common.ids import NodeId
 from raftmq.node.replica import clock_checkpoints
 from raftmq.v1 import transactions_pb2, types_pb2
 from tests.node.controller.nodes import SECOND, formed
-from tests.node.coordinator.test_transactions import Cluster
 from tests.node.replica.queue_calls import receive
-from tests.node.replica.test_queue_holding import GROUP, Queue
+from tests.support.coordinator.transactions import Cluster
+from tests.support.replica.queue_holding import GROUP, Queue
 
 LEASE_S = 20
 

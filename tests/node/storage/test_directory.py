@@ -20,7 +20,7 @@ from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.rocks import RocksStore
 from raftmq.node.storage.verify import verify
 from tests.node.storage.build import NODE, row
-from tests.node.storage.test_rocks_store import abandon
+from tests.support.storage.rocks_store import abandon
 
 OPEN = "import sys; from raftmq.node.storage.rocks import RocksStore; RocksStore(sys.argv[1], node=1).close()"
 

@@ -16,7 +16,7 @@ from raftmq.node.interfaces import DropReplica, PutState, StateKind, StorageErro
 from raftmq.node.storage.memory import MemoryStore
 from raftmq.node.storage.rocks import RocksStore
 from tests.node.storage.build import EVERYTHING, NODE, LogBuilder, held, put, put_row
-from tests.node.storage.test_rocks_store import abandon
+from tests.support.storage.rocks_store import abandon
 
 GENERATIONS = st.integers(0, 2)
 

@@ -12,7 +12,7 @@ from raftmq.common.ids import LogIndex
 from raftmq.node.interfaces import StorageError
 from raftmq.node.storage.rocks import RocksStore
 from tests.node.storage.build import EVERYTHING, GENERATION, GROUP, NODE, LogBuilder, drop, put, put_row
-from tests.node.storage.test_verify import flip
+from tests.support.storage.verify import flip
 
 ENTRIES = 40
 SIZE = 100_000

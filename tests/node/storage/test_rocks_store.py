@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -33,18 +32,7 @@ from tests.node.storage.build import (
     write_past_stalls,
 )
 from tests.node.storage.conformance import Harness, StoreConformance, read_all
-
-
-def abandon(store: RocksStore) -> None:
-    """Leave on disk what a killed process leaves: the files as they are at this moment, before anything is flushed."""
-    path = store._directory.path
-    image = path.with_name(path.name + ".image")
-    store._database._rocks.cancel_all_background(True)
-    shutil.copytree(path, image)
-    store._database.fail("killed", RuntimeError("no more of this process"))
-    store.close()
-    shutil.rmtree(path)
-    image.rename(path)
+from tests.support.storage.rocks_store import abandon
 
 
 class _RocksHarness:

@@ -18,7 +18,7 @@ from raftmq.node.storage.rocks import RocksStore
 from raftmq.node.storage.suspicion import UNKNOWN_GROUP, loss, next_boot, suspect
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, put, put_row, row, write_past_stalls
 from tests.node.storage.conformance import read_all
-from tests.node.storage.test_rocks_store import abandon
+from tests.support.storage.rocks_store import abandon
 
 TERM = 6
 

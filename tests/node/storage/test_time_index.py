@@ -9,7 +9,7 @@ import pytest
 from raftmq.node.storage.keys import Family, generation_range, pair_key, pair_number, value_number
 from raftmq.node.storage.rocks import RocksStore
 from tests.node.storage.build import GENERATION, NODE, LogBuilder, drop, put
-from tests.node.storage.test_rocks_store import abandon
+from tests.support.storage.rocks_store import abandon
 
 
 def rows(store: RocksStore) -> list[tuple[int, int]]:

@@ -21,6 +21,7 @@ from raftmq.node.storage.rocks import RocksStore
 from raftmq.node.storage.verify import Report, Severity, verify
 from tests.node.storage.build import NODE
 from tests.node.storage.whole_disk import GROUPS, TRIMMED, TRIMMED_TO, make_disk, real_log
+from tests.support.storage.verify import errors, flip, write
 
 GENERATION = Generation(2)
 GROUP = GROUPS[0]
@@ -45,10 +46,6 @@ def copied(source: Path, tmp_path: Path) -> Path:
     shutil.copytree(source, target)
     target.chmod(0o700)
     return target
-
-
-def errors(report: Report) -> list[str]:
-    return [f"{found.place}: {found.text}" for found in report.findings if found.severity is Severity.ERROR]
 
 
 def notes(report: Report) -> list[str]:
@@ -182,18 +179,6 @@ def test_a_later_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 def largest(path: Path, pattern: str) -> Path:
     return max(path.rglob(pattern), key=lambda file: file.stat().st_size)
-
-
-def flip(file: Path, at: int, bit: int = 0x10) -> None:
-    content = bytearray(file.read_bytes())
-    content[at] ^= bit
-    file.write_bytes(content)
-
-
-def write(path: Path, *ops: Any) -> None:
-    store = RocksStore(path, node=NODE)
-    store.write(list(ops))
-    store.close()
 
 
 def tamper(path: Path, change: Callable[[RocksStore, Any], object]) -> None:

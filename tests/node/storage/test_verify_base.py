@@ -16,8 +16,8 @@ from raftmq.node.replica.compaction.segment import FoldOrder, make_slice
 from raftmq.node.replica.rows import trimmed_row
 from raftmq.node.storage.rocks import RocksStore
 from raftmq.node.storage.verify import Severity, verify
-from tests.node.replica.test_base import random_log
 from tests.node.storage.build import GENERATION, MEMBERS, NODE, put
+from tests.support.replica.base import random_log
 
 GROUP = GroupId(1)
 

@@ -16,10 +16,10 @@ from raftmq.node.interfaces import PutEntries, PutReplica, PutState, ReplicaRow,
 from raftmq.node.replica.rows import trimmed_row
 from raftmq.node.storage import rows
 from raftmq.node.storage.verify import verify
-from tests.core.metadata.test_metadata_machine import entry
-from tests.core.metadata.test_rows import HISTORY
-from tests.node.storage.test_verify import errors, write
 from tests.node.storage.whole_disk import MEMBERS
+from tests.support.metadata.metadata_machine import entry
+from tests.support.metadata.rows import HISTORY
+from tests.support.storage.verify import errors, write
 
 GENERATION = Generation(1)
 ROW = ReplicaRow(CONTROLLER_GROUP, GENERATION, HardState(Term(4)), ((LogIndex(0), MEMBERS),), LogIndex(len(HISTORY)))

@@ -104,6 +104,6 @@ def make_disk(path: Path, *, flushed: bool = True, tuning: Tuning | None = None)
     if flushed:
         store.close()
     else:
-        from tests.node.storage.test_rocks_store import abandon
+        from tests.support.storage.rocks_store import abandon
 
         abandon(store)

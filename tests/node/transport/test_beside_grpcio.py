@@ -18,10 +18,10 @@ from raftmq.node.transport import calls, peer_stream
 from raftmq.node.transport.codec import encode_frame
 from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.wire.connection import CALL_WINDOW, Pings
+from tests.support.transport.tls import secured
 
 from .library import OPTIONS, REFUSAL, LibraryServer
 from .nodes import CLUSTER, PATIENCE_S, Node, append, heartbeat, hello, info, open_stream
-from .test_tls import secured
 
 TWO = NodeId(2)
 SIZES = (0, 1, 16_379, 16_384, 65_535, 1 << 20, CALL_WINDOW + 1)

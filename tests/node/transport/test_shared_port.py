@@ -3,47 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from raftmq.common.tls.authority import Authority
 from raftmq.common.tls.diagnosis import Accepted, accepted_at
-from raftmq.common.tls.node import PLAIN_TEXT, NodeTls, Security
 from raftmq.config import NodeConfig, parse
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import Channel
 from raftmq.node.net.tls_sniffing import CLIENTS_KEPT_S, PlainTextClients, SharedPort, origin
 from raftmq.node.transport.encryption import CutOff, check_encryption
 from raftmq.node.transport.probe import ProbeResult, probe
-from tests.common.tls.files import node_pems, write_node
+from tests.support.transport.shared_port import _nodes
 
 from .nodes import CLUSTER, PATIENCE_S, Node, append
 
-AUTHORITY = Authority.create("tests")
 LARGE = bytes(3_000_000)
-
-
-def _security(folder: Path, node: int, kind: str) -> Security:
-    if kind == "plain":
-        return PLAIN_TEXT
-    (folder / str(node)).mkdir(exist_ok=True)
-    files = write_node(folder / str(node), node_pems(AUTHORITY, node))
-    return NodeTls(files, node, CLUSTER, accepts_both=kind == "both")
-
-
-@asynccontextmanager
-async def _nodes(folder: Path, *kinds: str) -> AsyncIterator[list[Node]]:
-    nodes = [
-        await Node(number, security=_security(folder, number, kind)).start() for number, kind in enumerate(kinds, 1)
-    ]
-    try:
-        yield nodes
-    finally:
-        for node in nodes:
-            await node.stop()
 
 
 @pytest.mark.parametrize("kinds", [("plain", "both"), ("both", "both"), ("both", "tls")], ids="-".join)

@@ -14,23 +14,16 @@ from grpc import aio
 from raftmq.common.tls import node_name
 from raftmq.common.tls.authority import Authority, Use
 from raftmq.common.tls.diagnosis import Accepted, accepted_at
-from raftmq.common.tls.node import PLAIN_TEXT, NodeTls
+from raftmq.common.tls.node import PLAIN_TEXT
 from raftmq.errors import Unavailable
 from raftmq.internal.v1 import peer_pb2, peer_pb2_grpc
 from raftmq.node.interfaces import Channel
 from raftmq.node.transport.calls import identify
 from raftmq.node.transport.probe import ProbeResult, probe
 from tests.common.tls.files import node_pems, write_node
+from tests.support.transport.tls import AUTHORITY, secured
 
 from .nodes import CLUSTER, PATIENCE_S, Node, heartbeat, hello, open_stream
-
-AUTHORITY = Authority.create("tests")
-
-
-def secured(folder: Path, node: int, authority: Authority = AUTHORITY) -> Node:
-    (folder / str(node)).mkdir(exist_ok=True)
-    files = write_node(folder / str(node), node_pems(authority, node), AUTHORITY.certificate)
-    return Node(node, security=NodeTls(files, node, CLUSTER))
 
 
 @pytest_asyncio.fixture

@@ -14,12 +14,7 @@ from raftmq.errors import GroupNotEmpty, PreconditionFailed, RaftmqError, Unknow
 from raftmq.protocols.kafka.admin import BROKER, DELETE, SET, TOPIC, AdminHandlers
 from raftmq.protocols.kafka.errors import ErrorCode
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2
-
-CLUSTER = """
-cluster: test
-nodes:
-  - {id: 1, host: 127.0.0.1, client_port: 1, peer_port: 2, http_port: 3, data: DATA}
-"""
+from tests.support.kafka.admin import CLUSTER
 
 TOPIC_T = admin_pb2.DescribeTopicResponse(
     topic=broker_pb2.TopicInfo(name="t", version=4, replication_factor=3, kafka_settings="flush.ms=5 segment.bytes=1")

@@ -19,7 +19,7 @@ from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.node.broker.cluster import Node, running
 from tests.node.broker.fakes import FakeQueues
-from tests.protocols.kafka.test_batches import batch_of
+from tests.support.kafka.batches import batch_of
 
 
 class Counting(CallCounts):

@@ -26,7 +26,7 @@ from raftmq.protocols.kafka.session import Session
 from raftmq.v1 import groups_pb2
 from tests.node.broker.cluster import ORDERS, Node, running
 from tests.node.broker.fakes import FakeQueues, FakeTransactions, image_of, topic_record
-from tests.node.broker.test_group_service import commit, committed, join, lead
+from tests.support.broker.group_service import commit, committed, join, lead
 
 GROUP = "g"
 TOPIC_ID = UUID(int=ORDERS.topic_id)

@@ -28,8 +28,8 @@ from raftmq.v1 import groups_pb2
 from tests.clock import LoopClock
 from tests.node.broker.cluster import Node, running
 from tests.node.broker.fakes import FakeQueues, image_of, topic_record
-from tests.node.broker.test_group_service import lead
-from tests.protocols.kafka.test_admin import CLUSTER
+from tests.support.broker.group_service import lead
+from tests.support.kafka.admin import CLUSTER
 
 THERE, CLASSIC, MISSING = "known", "classic", "missing"
 """A topic and a group with members; a group with members of the classic protocol; nothing."""

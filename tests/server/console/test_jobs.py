@@ -14,10 +14,10 @@ from raftmq.common.ids import NodeId
 from raftmq.errors import TransactionAborted
 from raftmq.testing.history import launcher
 from tests.integration.clusters import end
-from tests.integration.test_logins import PASSWORD, Home, home
 from tests.server.console.api import Api
 from tests.server.console.conftest import PATIENCE_MS, window
 from tests.server.console.visitor import HOSTILE, Visitor
+from tests.support.integration.logins import PASSWORD, Home, home
 
 __all__ = ["home"]
 

@@ -3,20 +3,9 @@
 from __future__ import annotations
 
 from raftmq.common.ids import CONTROLLER_GROUP
-from raftmq.node.net.interceptor import CallCounts
 from raftmq.server.observe import metrics
-from raftmq.server.observe.collecting import collect
-from raftmq.server.observe.metrics import Metric
-from raftmq.server.observe.observed import NodeParts
-from tests.node.controller.nodes import Nodes, running
-
-
-def read(cluster: Nodes, node: int, metric: Metric) -> float:
-    """The sum over all series of a metric."""
-    observed = NodeParts(cluster.nodes[node].config, CallCounts(), assembly=cluster.assembly(node))
-    family = next(family for family in collect(observed).families() if f"{family.name}_total" == metric.name
-                  or family.name == metric.name)  # fmt: skip
-    return sum(sample.value for sample in family.samples)
+from tests.node.controller.nodes import running
+from tests.support.observe.alerts import read
 
 
 def test_replicas_that_cannot_be_relied_on_are_counted_where_they_are() -> None:

@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from raftmq.cli.main import build
 from raftmq.testing.chaos.experiment import find
 from raftmq.testing.chaos.verdict import REPORT_FILE, VERDICT_FILE
-from tests.testing.chaos.test_verdict import leave
+from tests.support.chaos.verdict import leave
 from tests.testing.history.events import final, good
 
 runner = CliRunner()

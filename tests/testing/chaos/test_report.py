@@ -10,7 +10,7 @@ from raftmq.testing.chaos.report import charts, page, summary
 from raftmq.testing.chaos.report.charts import Span
 from raftmq.testing.chaos.verdict import judge
 from raftmq.testing.history.recording import of
-from tests.testing.chaos.test_verdict import FIRED
+from tests.support.chaos.verdict import FIRED
 from tests.testing.history.events import P, good, history, observe, send
 
 FAULT = FIRED | {"name": "kill <node> 1", "evidence": {"killed": {"1": 77}}}

@@ -4,36 +4,20 @@ from __future__ import annotations
 
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.shim import Shim
+from tests.support.chaos.shim import library, process, run_with
 
-
-@pytest.fixture(scope="module")
-def library(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    if reason := shim.why_missing():
-        pytest.skip(reason)
-    return shim.build(tmp_path_factory.mktemp("shim"))
+__all__ = ["library"]  # fixtures
 
 
 @pytest.fixture
 def cells(library: Path, tmp_path: Path) -> Shim:
     return Shim(library, tmp_path / "cells")
-
-
-def process(cells: Shim, code: str) -> subprocess.CompletedProcess[str]:
-    script = "\n".join([*cells.environment, f"exec '{sys.executable}' -c \"{code}\""])
-    return subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False)
-
-
-def run_with(cells: Shim, code: str) -> str:
-    done = process(cells, code)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
 
 
 def test_the_shim_does_nothing_unless_told(cells: Shim) -> None:

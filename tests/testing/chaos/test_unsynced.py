@@ -11,7 +11,7 @@ from raftmq.node.storage.marker import read_marker
 from raftmq.testing.chaos import shim
 from raftmq.testing.chaos.shim import Shim
 from raftmq.testing.chaos.shim.unsynced import Synced
-from tests.testing.chaos.test_shim import library, process, run_with
+from tests.support.chaos.shim import library, process, run_with
 
 __all__ = ["library"]
 RDWR = "os.O_RDWR | os.O_CREAT"

@@ -8,21 +8,14 @@ from typing import Any
 
 from raftmq.testing.chaos.experiment import Experiment, parse
 from raftmq.testing.chaos.verdict import (
-    EXPERIMENT_FILE,
-    FAULTS_FILE,
-    HISTORY_FILE,
-    RUN_FILE,
     Level,
     Verdict,
     judge,
     judge_folder,
 )
 from raftmq.testing.history.recording import of
+from tests.support.chaos.verdict import FIRED, TEXT, leave
 from tests.testing.history.events import Events, final, good, history, send
-
-TEXT = "name: x\nshows: y\nminimum: {acknowledged: 4, polled: 5, in_faults: 1}\nfaults: [{fault: kill, at: 1}]\n"
-FIRED = {"fault": 0, "name": "kill node 1", "injected_s": 0.1, "healed_s": 0.2, "fired": True, "violation": "",
-         "evidence": {}}  # fmt: skip
 
 
 def verdict(*parts: Events, text: str = "", **fault: Any) -> Verdict:
@@ -89,15 +82,6 @@ def test_a_property_without_anything_to_examine_makes_it_invalid() -> None:
 
 def test_a_violation_outweighs_what_is_missing() -> None:
     assert verdict(*good(), final(99, offset=7), fired=False).level is Level.FAIL
-
-
-def leave(folder: Path, *parts: Events, **fault: Any) -> Path:
-    """What a run leaves."""
-    (folder / EXPERIMENT_FILE).write_text(parse(TEXT, source="x").model_dump_json())
-    (folder / RUN_FILE).write_text('{"seed": 5}')
-    (folder / FAULTS_FILE).write_text(json.dumps(FIRED | fault) + "\n")
-    (folder / HISTORY_FILE).write_text("".join(json.dumps(e) + "\n" for e in history(*parts)))
-    return folder
 
 
 def test_a_folder_is_judged_again_as_it_was(tmp_path: Path) -> None:

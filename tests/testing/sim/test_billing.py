@@ -13,6 +13,7 @@ import raftmq
 from raftmq.client import Client
 from raftmq.errors import RaftmqError
 from raftmq.testing.sim import Cluster
+from tests.support.sim.billing import disturb
 
 ORDERS = 30
 WORK_S = 0.2
@@ -59,22 +60,6 @@ async def bill_messages(client: Client, worker: str) -> None:
 async def billed(client: Client, topic: str) -> list[int]:
     async with client, client.consumer(topic, start="earliest", until="high_watermark") as consumer:
         return sorted([int(bill.value or b"") async for bill in consumer])
-
-
-def disturb(cluster: Cluster, rng: Random) -> None:
-    """One node dies, hangs, or is cut off, and comes back."""
-    node, seconds = rng.choice([1, 2, 3]), 5 * rng.random()
-    harm, mend = rng.choice(
-        [
-            (cluster.kill, cluster.restart),
-            (cluster.pause, cluster.resume),
-            (cluster.isolate, lambda _: cluster.heal()),
-        ]
-    )
-    cluster.pass_time(rng.random())
-    harm(node)
-    cluster.pass_time(seconds)
-    mend(node)
 
 
 @pytest.mark.parametrize(("work", "seed"), [(bill_what_is_read, 101), (bill_messages, 114)])

@@ -16,7 +16,7 @@ from raftmq.client._queue.settling import Settler
 from raftmq.errors import LeaseExpired
 from raftmq.testing.sim import Cluster
 from raftmq.v1 import queue_pb2
-from tests.testing.sim.test_billing import disturb
+from tests.support.sim.billing import disturb
 
 Handle = Callable[[raftmq.QueueMessage], Awaitable[None]]
 

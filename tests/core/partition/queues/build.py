@@ -33,8 +33,8 @@ from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import transaction_end
 from raftmq.core.records.state import StateKind
-from tests.core.partition.test_partition_machine import LogBuilder
 from tests.states import restarted
+from tests.support.partition.partition_machine import LogBuilder
 
 GROUP = QueueId(7)
 SECRET = bytes(range(16))

@@ -12,56 +12,24 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
+from raftmq.common.ids import LeaseId, Offset, ProducerId
 from raftmq.core.partition import commands
 from raftmq.core.partition.queues.commands import (
-    Cancel,
     Configure,
-    DeliveryOptions,
     Enqueue,
-    Extend,
-    Grant,
-    Hold,
     QueueCommand,
     QueueOp,
-    Redrive,
-    Remove,
     Reserve,
     Resume,
     Routed,
-    Seek,
-    Settle,
     SettleKind,
 )
 from raftmq.core.partition.queues.leases import RESERVED, Lease
 from raftmq.core.partition.queues.offset_set import OffsetSet
-from raftmq.core.partition.queues.settings import RULES, AtEnd, Ordering, QueueRetention, QueueSettings
+from raftmq.core.partition.queues.settings import RULES, QueueSettings
 from raftmq.core.records.state import PoisonEntry
 from raftmq.internal.v1 import queues_pb2, storage_pb2
-
-GROUP = QueueId(5)
-SECRET = bytes(range(16))
-SETTINGS = QueueSettings(
-    3, Ordering.KEY, 20, 4, AtEnd.DROP, 1, 150, 9, 10, False, 50, True, QueueRetention.ALL_GROUPS, 8, 6, 70, 2
-)
-OPS: list[QueueOp] = [
-    Configure(GROUP, SETTINGS, Offset(9)),
-    Remove(GROUP),
-    Enqueue(GROUP, Offset(3), Offset(5), (1, 2**64 - 1), (0, 7), (DeliveryOptions(Offset(4), 9, 10, 11),)),
-    Enqueue(GROUP, Offset(3), Offset(5)),
-    Grant(GROUP, "worker", 100, SECRET, 30),
-    Settle(GROUP, LeaseId(4), SECRET, SettleKind.ACK, (3, 9), processed_keys=(b"a", b"")),
-    Settle(GROUP, LeaseId(4), SECRET, SettleKind.RETRY, (3,), 0, "why", "what"),
-    Settle(GROUP, LeaseId(4), SECRET, SettleKind.RETRY, (3,)),
-    Extend(GROUP, LeaseId(4), SECRET, 50),
-    Seek(GROUP, Offset(8)),
-    Resume(GROUP),
-    Redrive(GROUP, (1, 2)),
-    Routed(GROUP, (1, 2), True),
-    Routed(GROUP, (3,), False),
-    Cancel(GROUP, Offset(8)),
-    Hold(Offset(8), b"record"),
-]
+from tests.support.partition.queue_codec import GROUP, OPS, SECRET
 
 
 def test_every_op_comes_back() -> None:

@@ -1,0 +1,57 @@
+"""Helpers that `node/broker/test_authorizer.py` shares with other tests."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftmq.common.auth.callers import Caller
+from raftmq.common.auth.permissions import Permissions
+from raftmq.common.auth.rules import Resource, Rule
+from raftmq.core.metadata.access import RulesSet
+from raftmq.errors import RaftmqError
+from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.security.authorizer import Authorizer
+from tests.node.broker.cluster import Node
+
+TOPIC, GROUP, EXCHANGE = Resource.TOPIC, Resource.GROUP, Resource.EXCHANGE
+BILLING, ADMIN = Caller.user("billing"), Caller.user("admin")
+
+
+@pytest.fixture
+def guarded(node: Node) -> Node:
+    """A node on which only rules allow anything, but to admin."""
+    node.calls.admit_by(Admission(Authorizer(Permissions(["admin"], lambda: node.cluster.image.rules))))
+    return node
+
+
+def allow(node: Node, *rules: Rule) -> None:
+    node.cluster.image = node.cluster.image.replay(RulesSet(rules))
+    assert node.calls.authorizer is not None
+    node.calls.authorizer.rules_changed()
+
+
+async def called(node: Node, method: str, request: Any, caller: Caller) -> bytes:
+    return await node.calls.serve(f"/raftmq.v1.{method.replace('.', '/')}", request.SerializeToString(), 5_000, caller)
+
+
+async def refused(node: Node, method: str, request: Any, caller: Caller) -> RaftmqError:
+    with pytest.raises(RaftmqError) as error:
+        await called(node, method, request, caller)
+    return error.value
+
+
+def fill(request: Any, path: str, name: str) -> None:
+    """Write `name` where a row of the table says that the request has it."""
+    field, _, rest = path.partition(".")
+    if field.endswith("[]"):
+        rows = getattr(request, field.removesuffix("[]"))
+        if rest:
+            fill(rows.add(), rest, name)
+        else:
+            rows.append(name)
+    elif rest:
+        fill(getattr(request, field), rest, name)
+    elif not (field == "exchange" and request.DESCRIPTOR.name == "Binding"):  # a binding leads to one thing
+        setattr(request, field, name)

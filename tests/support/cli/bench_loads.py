@@ -1,0 +1,9 @@
+"""Helpers that `cli/test_bench_loads.py` shares with other tests."""
+
+from __future__ import annotations
+
+from raftmq.cli.commands.bench.floor import Floors
+from raftmq.testing.history.statistics import Percentiles
+
+NOTHING = Percentiles(0.001, 0.001, 0.001, 0.001)
+FLOORS = Floors(NOTHING, 1000, 1000, 1000, NOTHING, NOTHING)

@@ -1,0 +1,23 @@
+"""Helpers that `client/test_blocking.py` shares with other tests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+import raftmq
+from raftmq.client.blocking import BlockingClient
+from tests.client.fake_broker import FakeCluster
+
+T = TypeVar("T")
+
+
+async def program(cluster: FakeCluster, work: Callable[[BlockingClient], T]) -> T:
+    """Run `work` in a thread, as a program without a loop would."""
+
+    def main() -> T:
+        with raftmq.blocking.connect(cluster.addresses) as client:
+            return work(client)
+
+    return await asyncio.to_thread(main)

@@ -1,0 +1,38 @@
+"""Helpers that `client/test_commits.py` shares with other tests."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any, cast
+
+from raftmq.client._consume.membership import CoordinatorCalls
+from raftmq.client._net.router import Router
+from raftmq.client.retry import RetryPolicy
+from raftmq.errors import (
+    Outcome,
+    RaftmqError,
+    Unavailable,
+)
+
+LOST = Unavailable("the connection broke", outcome=Outcome.UNKNOWN)
+
+
+class ScriptedCalls(CoordinatorCalls):
+    """Answers one attempt after the other; the last answer is given again. An event among them is waited for first."""
+
+    def __init__(self, *answers: Any) -> None:
+        super().__init__(cast(Router, SimpleNamespace(policy=RetryPolicy(initial_ms=1, max_ms=1))), "billing")
+        self.asked: list[Any] = []
+        self.is_asked = asyncio.Event()
+        self._answers = list(answers)
+
+    async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
+        self.asked.append(request)
+        self.is_asked.set()
+        while isinstance(self._answers[0], asyncio.Event):
+            await self._answers.pop(0).wait()
+        answer = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
+        if isinstance(answer, RaftmqError):
+            raise answer
+        return answer

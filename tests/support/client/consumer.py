@@ -1,0 +1,20 @@
+"""Helpers that `client/test_consumer.py` shares with other tests."""
+
+from __future__ import annotations
+
+from raftmq.client import Consumer
+from raftmq.core.records.batch import make_batch
+from raftmq.v1 import types_pb2
+from tests.client.fake_broker import FakePartition
+
+
+def fill(partition: FakePartition, batches: int, size: int = 3) -> list[bytes]:
+    """Append so many batches of so many records; the values are their offsets."""
+    for _ in range(batches):
+        first = partition.end
+        partition.append(make_batch([types_pb2.Record(value=b"%d" % (first + i)) for i in range(size)]))
+    return [b"%d" % offset for offset in range(partition.end)]
+
+
+async def take(consumer: Consumer, count: int) -> list[bytes | None]:
+    return [(await anext(consumer)).value for _ in range(count)]

@@ -1,0 +1,80 @@
+"""Helpers that `client/test_leases.py` shares with other tests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import SimpleNamespace
+from typing import Any, cast
+
+from raftmq.client._net.router import Router
+from raftmq.client.queue import QueueWorker, WorkerSettings
+from raftmq.client.retry import RetryPolicy
+from raftmq.v1 import queue_pb2
+
+LEASE_MS = 60_000
+
+
+class Partition:
+    """One with so many messages, which takes every verdict."""
+
+    def __init__(self, messages: int) -> None:
+        self.policy = RetryPolicy(initial_ms=1, max_ms=1)
+        self.metadata = SimpleNamespace(topic=self._topic, watchers=set())
+        self.extended: list[list[bytes]] = []
+        """The tokens of each call."""
+        self.given_back: list[bytes] = []
+        self.acked: list[bytes] = []
+        self.waiting = 0
+        self.ready = list(range(messages))
+        self._has_come = asyncio.Event()
+
+    def come(self, *offsets: int) -> None:
+        """There are messages."""
+        self.ready += offsets
+        self._has_come.set()
+
+    async def to_partition(self, _topic: str, _partition: int, _select: Any, request: Any, **_: object) -> Any:
+        match request:
+            case queue_pb2.ExtendRequest():
+                self.extended.append(sorted(request.tokens))
+                extended = queue_pb2.ExtendResponse()
+                extended.lease.FromMilliseconds(LEASE_MS)
+                return extended
+            case queue_pb2.ReleaseRequest():
+                self.given_back += request.tokens
+                self.come(*map(int, request.tokens))
+            case queue_pb2.AckRequest():
+                self.acked += request.tokens
+            case queue_pb2.ReceiveRequest():
+                return await self._receive(request)
+        return queue_pb2.AckResponse()
+
+    async def _receive(self, request: queue_pb2.ReceiveRequest) -> queue_pb2.ReceiveResponse:
+        while not self.ready and request.max_wait.ToMilliseconds():
+            self.waiting += 1
+            self._has_come.clear()
+            try:
+                await self._has_come.wait()
+            finally:
+                self.waiting -= 1
+        taken, self.ready = self.ready[: request.max_messages], self.ready[request.max_messages :]
+        messages = [queue_pb2.QueueMessage(offset=offset, token=b"%d" % offset, attempt=1) for offset in taken]
+        answer = queue_pb2.ReceiveResponse(messages=messages)
+        answer.lease.FromMilliseconds(LEASE_MS)
+        return answer
+
+    def worker(self, prefetch: int | None = None, lease_ms: int | None = None) -> QueueWorker:
+        settings = WorkerSettings("w", lease_ms, prefetch, 1000, None, unavailable_timeout_ms=60_000)
+        return QueueWorker(cast(Router, self), "orders", "billing", settings)
+
+    @staticmethod
+    async def _topic(_: str) -> Any:
+        return SimpleNamespace(partitions=[SimpleNamespace(partition=0)])
+
+
+async def until(holds: Callable[[], object]) -> None:
+    """Turns of the loop are what counts."""
+    async with asyncio.timeout(60):
+        while not holds():  # noqa: ASYNC110
+            await asyncio.sleep(0)

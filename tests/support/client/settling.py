@@ -1,0 +1,50 @@
+"""Helpers that `client/test_settling.py` shares with other tests."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+from unittest.mock import Mock
+
+from raftmq.client._net.router import ClusterClock, Router
+from raftmq.client._queue.leases import Delivery
+from raftmq.client._queue.settling import Settler
+from raftmq.client.retry import RetryPolicy
+from raftmq.errors import (
+    RaftmqError,
+)
+
+
+class ScriptedRouter:
+    """Answers the calls to a partition one after the other; the last answer is given again."""
+
+    def __init__(self, *answers: Any) -> None:
+        self.policy = RetryPolicy(initial_ms=1, max_ms=1)
+        self.metadata = SimpleNamespace(clock=ClusterClock())
+        self._answers = list(answers)
+
+    async def to_partition(self, _topic: str, _partition: int, select: Any, *_: object, **__: object) -> Any:
+        select(Mock())
+        answer = self._answers.pop(0) if len(self._answers) > 1 else self._answers[0]
+        if isinstance(answer, RaftmqError):
+            raise answer
+        return answer
+
+
+class Holder:
+    """Holds messages, of which it counts those that it holds no more."""
+
+    topic, group = "orders", "billing"
+
+    def __init__(self, *answers: Any) -> None:
+        self.free = 0
+        self._settles = Settler(cast(Router, ScriptedRouter(*answers)), "orders", "billing", 0, 60_000)
+
+    def _settler(self, _partition: int) -> Settler:
+        return self._settles
+
+    def _forget(self, _delivery: Delivery) -> None:
+        self.free += 1
+
+    def _abandoned(self, _delivery: Delivery) -> None:
+        """Nobody asks."""

@@ -1,0 +1,29 @@
+"""Helpers that `node/controller/test_acquaintances.py` shares with other tests."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import CONTROLLER_GROUP, NodeId
+from tests.node.controller.nodes import Nodes
+
+TIMEOUT_MS = 10_000
+
+
+def replace(cluster: Nodes, going: int, joined: int) -> None:
+    """Drain `going`, whose vote on the metadata `joined` gets."""
+    leader = cluster.leader()
+    cluster.do(leader, cluster.assembly(leader).operations.drain_node(NodeId(going), TIMEOUT_MS))
+
+    def votes() -> bool:
+        voters = {voter.node for voter in cluster.group(cluster.leader()).node.membership.voters}
+        return joined in voters and going not in voters
+
+    cluster.until(votes, seconds=120)
+
+
+def lead(cluster: Nodes, wanted: int) -> bool:
+    """Whether `wanted` leads the controller; else its leader is asked to hand over."""
+    leader = cluster.leader()
+    if leader != wanted:
+        cluster.assembly(leader).host.transfer(CONTROLLER_GROUP, NodeId(wanted))
+        cluster.pass_time(1)
+    return leader == wanted

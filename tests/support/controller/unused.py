@@ -1,0 +1,18 @@
+"""Helpers that `node/controller/test_unused.py` shares with other tests."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftmq.common.auth.callers import NODE
+from raftmq.node.broker.dispatch.deadlines import CallContext
+from tests.node.controller.nodes import Nodes
+
+
+async def ask(cluster: Nodes, node: int, method: str, request: Any) -> Any:
+    context = CallContext.starting(50_000, NODE)
+    return await cluster.assembly(node).calls.call(f"/raftmq.v1.{method}", request, context)
+
+
+def call(cluster: Nodes, node: int, method: str, request: Any) -> Any:
+    return cluster.do(node, ask(cluster, node, method, request))

@@ -1,0 +1,25 @@
+"""Helpers that `integration/test_amqp_suites.py` shares with other tests."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+CHECKOUTS = "AMQP_CHECKOUTS"
+
+
+def checkout(name: str, directory: Path) -> Path:
+    """A copy, which may be changed."""
+    source = Path(os.environ.get(CHECKOUTS, "")) / name
+    if CHECKOUTS not in os.environ or not source.is_dir():
+        pytest.skip(f"{CHECKOUTS} names no folder with a checkout of {name}")
+    return shutil.copytree(source, directory / name, ignore=shutil.ignore_patterns(".git"))
+
+
+def passed(said: str) -> int:
+    print(said[-200:])
+    return int(re.findall(r"(\d+) passed", said)[-1])

@@ -1,0 +1,18 @@
+"""Helpers that `integration/test_backups.py` shares with other tests."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from typing import Any
+
+
+async def command(*arguments: str) -> tuple[int, Any]:
+    """(exit code, what ``raftmq ... --json`` printed)."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "raftmq", *arguments, "--json", stdout=asyncio.subprocess.PIPE
+    )
+    out, _ = await process.communicate()
+    assert process.returncode is not None
+    return process.returncode, json.loads(out) if out else None

@@ -1,0 +1,20 @@
+"""Helpers that `integration/test_kafka_suites.py` shares with other tests."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+
+async def run(command: Sequence[str], directory: Path, **variables: str) -> str:
+    """What a suite prints. It must end well."""
+    environment: Mapping[str, str] = {**os.environ, **variables}
+    process = await asyncio.create_subprocess_exec(
+        *command, cwd=directory, env=environment, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+    )
+    out, _ = await process.communicate()
+    text = out.decode(errors="replace")
+    assert process.returncode == 0, text[-20_000:]
+    return text

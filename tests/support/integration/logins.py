@@ -1,0 +1,105 @@
+"""Helpers that `integration/test_logins.py` shares with other tests."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.config import ClusterConfig, dump, load
+from tests.integration.clusters import configuration, end
+
+PASSWORD = "correct horse battery"
+ISSUER_KEY = ec.generate_private_key(ec.SECP256R1())
+PERMISSIONS = """
+tls: {client_certificates: false}
+permissions:
+  administrators: [admin]
+  tokens:
+    - {issuer: test, audience: raftmq, keys: issuer.pem}
+"""
+
+
+@dataclass
+class Home:
+    """The folder with the cluster's configuration."""
+
+    folder: Path
+    config: ClusterConfig
+
+    def run(self, *arguments: str, text: str = "", **environment: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [sys.executable, "-m", "raftmq", *arguments], cwd=self.folder, capture_output=True, text=True, input=text,
+            timeout=120, check=False, env=os.environ | environment,
+        )  # fmt: skip
+
+    def done(self, *arguments: str, text: str = "", **environment: str) -> str:
+        ended = self.run(*arguments, text=text, **environment)
+        assert ended.returncode == 0, ended.stderr
+        return ended.stdout
+
+    @property
+    def addresses(self) -> list[str]:
+        return [str(self.config.node(node.id).client_address) for node in self.config.nodes]
+
+    @property
+    def admin(self) -> Path:
+        return self.folder / "certs" / "admin.pem"
+
+    def page(self, path: str, authorization: str = "", certificate: str = "") -> tuple[int, str]:
+        """A page of node 1's http port."""
+        address = self.config.node(1).http_bind
+        request = urllib.request.Request(
+            f"https://localhost:{address.port}{path}", headers={"Authorization": authorization} if authorization else {}
+        )
+        certificates = self.folder / "certs"
+        trusted = ssl.create_default_context(cafile=certificates / "ca.pem")
+        if certificate:
+            trusted.load_cert_chain(certificates / f"{certificate}.pem", certificates / f"{certificate}.key")
+        opener = urllib.request.build_opener(
+            urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=trusted)
+        )
+        try:
+            with opener.open(request, timeout=30) as answer:
+                return answer.status, answer.read().decode()
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code, error.read().decode()
+
+
+@pytest.fixture(scope="module")
+def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
+    folder = tmp_path_factory.mktemp("logins")
+    (folder / "cluster.yml").write_text(dump(configuration(folder)) + PERMISSIONS)
+    (folder / "issuer.pem").write_bytes(
+        ISSUER_KEY.public_key().public_bytes(
+            serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo
+        )
+    )
+    made = Home(folder, load(folder / "cluster.yml"))
+    made.done("certs", "create")
+    cluster = LocalCluster(made.config, config_file=folder / "cluster.yml")
+
+    async def start() -> None:
+        await cluster.start_all()
+        await cluster.wait_ready()
+
+    try:
+        asyncio.run(start())
+        made.done("user", "add", "billing", text=f"{PASSWORD}\n")
+        made.done("acl", "allow", "billing", "describe", "--cluster")
+        yield made
+    finally:
+        asyncio.run(end(cluster))

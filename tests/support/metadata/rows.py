@@ -1,0 +1,100 @@
+"""Helpers that `core/metadata/test_rows.py` shares with other tests."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from raftmq.common.auth.rules import Resource, Rule
+from raftmq.common.auth.scram import Verifier
+from raftmq.common.ids import GroupId, NodeId, ProducerId
+from raftmq.core.metadata import events
+from raftmq.core.metadata.access import RulesSet
+from raftmq.core.metadata.events import Event, OperationKind
+from raftmq.core.metadata.exchanges import (
+    Binding,
+    BindingAdded,
+    BindingHeader,
+    BindingRemoved,
+    ExchangeDeclared,
+    ExchangeDeleted,
+    ExchangeKind,
+    ExchangeRelabelled,
+)
+from raftmq.core.metadata.features import METADATA_SNAPSHOTS
+from raftmq.core.metadata.queue_groups import QueueGroupDeleted, QueueGroupSet
+from raftmq.core.metadata.quota import ClientQuotaDeleted, ClientQuotaSet
+from raftmq.core.metadata.users import (
+    AccessKeyMade,
+    AccessKeyWithdrawn,
+    ClusterSecretSet,
+    SessionEnded,
+    UserDeleted,
+    UserSet,
+)
+from raftmq.core.records.state import TopicKind
+from raftmq.settings import QueueSettings, TopicSettings
+from tests.support.metadata.image import added, created, registered, replica
+
+RAISED = events.ClusterVersionRaised(METADATA_SNAPSHOTS)
+FIRST, SECOND = Binding("orders", routing_key="z"), Binding("orders", routing_key="a", label="label")
+
+
+def started(number: int, kind: OperationKind, node: int) -> events.OperationStarted:
+    return events.OperationStarted(number, kind, NodeId(node), replica(node), GroupId(1), NodeId(3), "peer", 9, 4, 5)
+
+
+HISTORY: list[Event] = [
+    RAISED,
+    *(registered(node, rack="r1") for node in (3, 1, 2, 4)),
+    events.NodeFenced(NodeId(2)),
+    events.NodeUnfenced(NodeId(2)),
+    events.NodeFenced(NodeId(3)),
+    events.ProducerIdsAllocated(NodeId(1), ProducerId(1), 1000),
+    created(1, "orders", 1),
+    replace(created(2, "__groups", 3), kind=TopicKind.CONSUMER_GROUPS),
+    events.TopicAltered(1, TopicSettings(1, 2, 3, 4, 5, 6, 7, 8, 9, "block", 4)),
+    added(1, 5, 2),
+    QueueGroupSet(1, 1, "workers", QueueSettings()),
+    QueueGroupSet(1, 1, "workers", QueueSettings(lease_ms=1234, paused=True)),
+    QueueGroupSet(2, 1, "auditors", QueueSettings()),
+    QueueGroupDeleted(2),
+    started(1, OperationKind.DRAIN_NODE, 1),
+    events.MoveBegun(1, GroupId(1), replica(1), replica(3)),
+    events.MoveBegun(1, GroupId(2), replica(1), replica(3)),
+    events.AssignmentChanged(GroupId(1), (replica(3), replica(2))),
+    events.MoveAbandoned(GroupId(2)),
+    events.OperationCancelled(1),
+    events.OperationEnded(1, True, "cancelled", 77),
+    started(2, OperationKind.REMOVE_NODE, 4),
+    replace(started(3, OperationKind.BALANCE, 0), replica=None),
+    ExchangeDeclared("rest", ExchangeKind.FANOUT),
+    ExchangeDeclared("events", ExchangeKind.TOPIC, "rest"),
+    ExchangeRelabelled("events", "label"),
+    BindingAdded("rest", Binding(exchange="events", headers=(BindingHeader("h", b"v"),), any=True)),
+    BindingAdded("events", SECOND),
+    BindingAdded("events", FIRST),
+    BindingRemoved("events", SECOND),
+    BindingAdded("events", SECOND),
+    ExchangeDeleted("events"),
+    ExchangeDeclared("events", ExchangeKind.DIRECT),
+    BindingAdded("events", FIRST),
+    BindingAdded("events", SECOND),
+    ClientQuotaSet("", 1, 2, 3),
+    ClientQuotaSet("app", 4, 5, 6),
+    ClientQuotaDeleted("app"),
+    ClusterSecretSet(b"secret"),
+    UserSet("ada", 1, (Verifier("M", b"salt", 3, b"stored", b"server"),)),
+    UserSet("bob", 2, ()),
+    AccessKeyMade("k1", "ada", "seed", 8),
+    AccessKeyMade("k2", "bob", "seed", 9),
+    AccessKeyWithdrawn("k1"),
+    SessionEnded("bob", 100, 50),
+    SessionEnded("ada", 90_000, 80_000),
+    RulesSet((Rule("ada", Resource.TOPIC, "or*", 3, 4), Rule("ada", Resource.GROUP, "work*", 1))),
+    RulesSet((Rule("ada", Resource.GROUP, "work*"), Rule("bob", Resource.CLUSTER, "*", 1))),
+    RulesSet((Rule("bob", Resource.CLUSTER, "*"),)),
+    UserDeleted("bob"),
+    events.TopicDeleted(1),
+    created(3, "orders", 6, partitions=1),
+]
+"""Every kind of event. Between them, they set every field of the image and of its records."""

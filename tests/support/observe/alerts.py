@@ -1,0 +1,17 @@
+"""Helpers that `server/observe/test_alerts.py` shares with other tests."""
+
+from __future__ import annotations
+
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.server.observe.collecting import collect
+from raftmq.server.observe.metrics import Metric
+from raftmq.server.observe.observed import NodeParts
+from tests.node.controller.nodes import Nodes
+
+
+def read(cluster: Nodes, node: int, metric: Metric) -> float:
+    """The sum over all series of a metric."""
+    observed = NodeParts(cluster.nodes[node].config, CallCounts(), assembly=cluster.assembly(node))
+    family = next(family for family in collect(observed).families() if f"{family.name}_total" == metric.name
+                  or family.name == metric.name)  # fmt: skip
+    return sum(sample.value for sample in family.samples)

@@ -1,0 +1,47 @@
+"""Helpers that `core/partition/queues/test_queue_codec.py` shares with other tests."""
+
+from __future__ import annotations
+
+from raftmq.common.ids import LeaseId, Offset, QueueId
+from raftmq.core.partition.queues.commands import (
+    Cancel,
+    Configure,
+    DeliveryOptions,
+    Enqueue,
+    Extend,
+    Grant,
+    Hold,
+    QueueOp,
+    Redrive,
+    Remove,
+    Resume,
+    Routed,
+    Seek,
+    Settle,
+    SettleKind,
+)
+from raftmq.core.partition.queues.settings import AtEnd, Ordering, QueueRetention, QueueSettings
+
+GROUP = QueueId(5)
+SECRET = bytes(range(16))
+SETTINGS = QueueSettings(
+    3, Ordering.KEY, 20, 4, AtEnd.DROP, 1, 150, 9, 10, False, 50, True, QueueRetention.ALL_GROUPS, 8, 6, 70, 2
+)
+OPS: list[QueueOp] = [
+    Configure(GROUP, SETTINGS, Offset(9)),
+    Remove(GROUP),
+    Enqueue(GROUP, Offset(3), Offset(5), (1, 2**64 - 1), (0, 7), (DeliveryOptions(Offset(4), 9, 10, 11),)),
+    Enqueue(GROUP, Offset(3), Offset(5)),
+    Grant(GROUP, "worker", 100, SECRET, 30),
+    Settle(GROUP, LeaseId(4), SECRET, SettleKind.ACK, (3, 9), processed_keys=(b"a", b"")),
+    Settle(GROUP, LeaseId(4), SECRET, SettleKind.RETRY, (3,), 0, "why", "what"),
+    Settle(GROUP, LeaseId(4), SECRET, SettleKind.RETRY, (3,)),
+    Extend(GROUP, LeaseId(4), SECRET, 50),
+    Seek(GROUP, Offset(8)),
+    Resume(GROUP),
+    Redrive(GROUP, (1, 2)),
+    Routed(GROUP, (1, 2), True),
+    Routed(GROUP, (3,), False),
+    Cancel(GROUP, Offset(8)),
+    Hold(Offset(8), b"record"),
+]

@@ -1,0 +1,114 @@
+"""Helpers that `node/replica/test_folding.py` shares with other tests."""
+
+from __future__ import annotations
+
+from random import Random
+
+from raftmq.common.ids import NodeId, Offset, ProducerId, Term, Tick
+from raftmq.core.partition.machine import PartitionMachine
+from raftmq.core.partition.transactions import is_seen
+from raftmq.core.records.base import BaseRow
+from raftmq.core.records.batch import check_batch, decode_records, in_transaction, make_batch
+from raftmq.errors import RaftmqError
+from raftmq.node.replica.compaction.segment import read_base, read_records
+from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits
+from raftmq.node.replica.leader.transactions import TransactionEnd
+from raftmq.v1 import types_pb2
+from tests.node.replica.world import GROUP, World
+
+PRODUCER = ProducerId(7)
+Record = tuple[bytes, bytes]
+"""Key and value; an empty value: none."""
+
+
+class Table:
+    """What was written to the group, and what has to be left of it."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.written: dict[int, Record] = {}
+        self.epoch = 0
+
+    def put(self, leader: int, *records: Record) -> None:
+        """One batch, committed."""
+        keys, values = [key for key, _ in records], [value for _, value in records]
+        answers = self.world.produce(leader, *values, keys=keys, acks=Acks.QUORUM)
+        assert self.world.run(10_000, lambda: bool(answers))
+        (answer,) = answers
+        assert isinstance(answer, Ack), answer
+        assert answer.base_offset is not None
+        self.written.update(enumerate(records, answer.base_offset))
+
+    def transact(self, *records: Record, commit: bool) -> None:
+        """One batch in a transaction of its own, which is decided while others write."""
+        self.epoch += 1
+        leader, answers = self.world.elect(), list[Ack | RaftmqError]()
+        leadership, now = self.world.leadership(leader), self.world.time.tick()
+        batch = make_batch([types_pb2.Record(key=key, value=value or None) for key, value in records])
+        transaction = types_pb2.Transaction(producer_id=PRODUCER, producer_epoch=self.epoch)
+        enlistment = leadership.enlistments.begin(PRODUCER)
+        checked = in_transaction(check_batch(batch, max_batch_bytes=1 << 20), transaction)
+        request = AppendRequest(checked, Acks.QUORUM, TopicLimits(2, 1 << 20), enlistment=enlistment)
+        append = PendingAppend(request, now, Tick(now + 5_000), answers.append)
+        leadership.append(append, now, self.world.time.wall_ms())
+        leadership.enlistments.end(enlistment)
+        self.world.nodes[NodeId(leader)].replicas.touch(GROUP)
+        assert self.world.run(10_000, lambda: bool(answers))
+        self.put(leader, (b"between", b"%d" % self.epoch))
+        end = TransactionEnd(PRODUCER, self.epoch + 1, commit, 1)
+        now = self.world.time.tick()
+        assert leadership.end_transaction(end, now, self.world.time.wall_ms(), Tick(now + 5_000), answers.append)
+        self.world.nodes[NodeId(leader)].replicas.touch(GROUP)
+        assert self.world.run(10_000, lambda: len(answers) == 2)
+        first = answers[0]
+        assert isinstance(first, Ack)
+        assert first.base_offset is not None
+        if commit:
+            self.written.update(enumerate(records, first.base_offset))
+
+    def read(self, number: int, offset: int = 0) -> dict[int, Record]:
+        """Everything that the disk of a node gives to readers, from `offset` on."""
+        group, store = self.world.group(number), self.world.nodes[NodeId(number)].store
+        found: dict[int, Record] = {}
+        while offset < group.machine.next_offset:
+            part = read_records(store, group.generation, Offset(offset), group.machine.next_offset, 2_000, Term(1))
+            assert isinstance(group.machine, PartitionMachine)
+            aborted = group.machine.transactions.aborted_in(Offset(0), part.next_offset)
+            for row in part.batches:
+                if not is_seen(row, aborted):
+                    continue
+                header = types_pb2.BatchHeader.FromString(row.header)
+                for at, record in enumerate(decode_records(header, row.payload)):
+                    at = row.base_offset + (record.offset_delta if record.HasField("offset_delta") else at)
+                    if at >= offset:  # half of a batch may be compacted
+                        found[at] = record.key, record.value
+            assert part.next_offset > offset
+            offset = part.next_offset
+        return found
+
+    def check(self, number: int) -> BaseRow | None:
+        """Readers of a node find what was written, at its offset, and the newest of each key. Returns its base."""
+        group, store = self.world.group(number), self.world.nodes[NodeId(number)].store
+        held = read_base(store, group.generation)
+        before, deletions = (held.before, held.deletions_before) if held is not None else (Offset(0), Offset(0))
+        newest = {key: offset for offset, (key, _) in sorted(self.written.items()) if offset < before}
+        assert self.read(number) == {
+            offset: (key, value)
+            for offset, (key, value) in self.written.items()
+            if offset >= before or (newest[key] == offset and (value or offset >= deletions))
+        }
+        return held
+
+
+def settled(world: World) -> bool:
+    """All replicas have done what they were told."""
+    groups = [world.group(number) for number, node in world.nodes.items() if node.up]
+    return world.equal() and not any(group.folding.is_due(group) for group in groups)
+
+
+def fill(table: Table, leader: int, rng: Random, batches: int, keys: int = 20) -> None:
+    for _ in range(batches):
+        if rng.random() < 0.1:
+            written = [(b"%d" % rng.randrange(keys), b"in doubt") for _ in range(3)]
+            table.transact(*written, commit=rng.random() < 0.5)
+        table.put(leader, *((b"%d" % rng.randrange(keys), rng.randbytes(rng.choice((0, 30)))) for _ in range(5)))

@@ -1,0 +1,29 @@
+"""Helpers that `node/replica/test_handing_over.py` shares with other tests."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from raftmq.common.ids import NodeId
+from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.node.replica.local_partitions import LocalPartitions
+from raftmq.node.replica.queues.local_queues import LocalQueues
+from raftmq.node.replica.queues.settings import SettingsContext
+from tests.node.replica.world import World
+
+
+def host_of(world: World) -> LocalQueues:
+    replicas = world.nodes[NodeId(world.elect())].replicas
+
+    reader: Any = None
+    log = LocalPartitions(replicas, reader, world.time, 1 << 20)
+    return LocalQueues(log, world.time, bytes, lambda _: SettingsContext(1, CLUSTER_VERSION))
+
+
+async def drive(world: World, *tasks: asyncio.Task[Any]) -> None:
+    """Let both the loop and the world go on until the tasks are done."""
+    while not all(task.done() for task in tasks):
+        for _ in range(10):
+            await asyncio.sleep(0)
+        world.run(1)

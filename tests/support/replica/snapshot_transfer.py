@@ -1,0 +1,38 @@
+"""Helpers that `node/replica/test_snapshot_transfer.py` shares with other tests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TypeVar
+
+from raftmq.common.ids import Generation, LogIndex, NodeId
+from raftmq.core.records.entry import LogEntry
+from raftmq.errors import DataLoss
+from raftmq.node.interfaces import StorageError, Store
+from tests.node.replica.world import World
+
+T = TypeVar("T")
+
+
+class Disk:
+    """Reads a node's log as the driver does."""
+
+    def __init__(self, world: World, number: int) -> None:
+        self._store = world.nodes[NodeId(number)].store
+
+    async def read_entries(
+        self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
+    ) -> list[LogEntry]:
+        await asyncio.sleep(0)
+        try:
+            return self._store.read_entries(generation, first, last, max_bytes)
+        except StorageError as error:
+            raise DataLoss("gone") from error
+
+    async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
+        await asyncio.sleep(0)
+        try:
+            return work(self._store)
+        except StorageError as error:
+            raise DataLoss("gone") from error

@@ -1,0 +1,19 @@
+"""Helpers that `node/storage/test_rocks_store.py` shares with other tests."""
+
+from __future__ import annotations
+
+import shutil
+
+from raftmq.node.storage.rocks import RocksStore
+
+
+def abandon(store: RocksStore) -> None:
+    """Leave on disk what a killed process leaves: the files as they are at this moment, before anything is flushed."""
+    path = store._directory.path
+    image = path.with_name(path.name + ".image")
+    store._database._rocks.cancel_all_background(True)
+    shutil.copytree(path, image)
+    store._database.fail("killed", RuntimeError("no more of this process"))
+    store.close()
+    shutil.rmtree(path)
+    image.rename(path)

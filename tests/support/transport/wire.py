@@ -1,0 +1,70 @@
+"""Helpers that `node/transport/test_wire.py` shares with other tests."""
+
+from __future__ import annotations
+
+import struct
+
+from hyperframe import frame as frames
+
+from raftmq.node.net.interceptor import CallCounts
+from raftmq.node.transport.wire import headers
+from raftmq.node.transport.wire.asking import Dialled
+from raftmq.node.transport.wire.connection import PREFACE, Pings
+from raftmq.node.transport.wire.serving import Accepted, Answering
+
+REQUEST = [(":method", "POST"), (":scheme", "http"), (":path", "/a/B"), (":authority", "x")]
+GREETING = PREFACE + frames.SettingsFrame(0).serialize()
+
+
+class Wire:
+    """In place of a socket."""
+
+    def __init__(self, connection):
+        self.written = bytearray()
+        self.connection = connection
+        connection.connection_made(self)
+
+    def write(self, data):
+        self.written += data
+
+    def take(self):
+        taken, self.written = bytes(self.written), bytearray()
+        return taken
+
+    def feed(self, data, rng):
+        """In pieces of any size."""
+        while data:
+            size = rng.choice((1, 3, 9, 14, 500, 70_000))
+            self.connection.data_received(data[:size])
+            data = data[size:]
+
+    def get_extra_info(self, _name): ...
+    def is_closing(self): ...
+    def abort(self): ...
+
+
+class Echo(Answering):
+    def on_message(self, message):
+        self.arrived()
+        self.answer(message)
+
+    def on_end(self, trailers):
+        self.finish()
+
+
+def echoing() -> Wire:
+    return Wire(Accepted("test", lambda connection, number, method: Echo(connection, number, method, CallCounts())))
+
+
+def dialled(pings=Pings(60, 2)) -> Wire:  # noqa: B008
+    wire = Wire(Dialled("x", pings))
+    wire.connection.data_received(frames.SettingsFrame(0).serialize())
+    return wire
+
+
+def framed(message: bytes) -> bytes:
+    return struct.pack(">BI", 0, len(message)) + message
+
+
+def opening(number: int, flags=("END_HEADERS",)) -> bytes:
+    return frames.HeadersFrame(number, headers.pack(REQUEST), flags=flags).serialize()
