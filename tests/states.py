@@ -21,7 +21,7 @@ from raftmq.core.partition.queues.index import Dispatch, Line, OffsetsByHash, Sc
 from raftmq.core.partition.queues.leases import Leases
 from raftmq.core.partition.queues.machine import Queues
 from raftmq.core.partition.queues.offset_set import OffsetSet
-from raftmq.core.partition.queues.records import Column, Held, Parked, ProcessedKeys, Records
+from raftmq.core.partition.queues.records import Column, HeldRecords, Parked, ProcessedKeys, Records
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.node.interfaces import StateKind
 
@@ -37,7 +37,7 @@ _CACHES: dict[type, set[str]] = {
     Leases: {"changed", "_workers", "_ends", "_due", "_settled"},
     Records: {"changed", "_columns"},
     ProcessedKeys: {"changed"},
-    Held: {"changed", "closed"},
+    HeldRecords: {"changed", "closed"},
     Dispatch: {"_lanes"},
 }
 """Attributes that may differ between equal states: what has yet to be written, and indexes that are cleaned lazily."""

@@ -32,7 +32,7 @@ LOADED_LATER = (
     "raftmq.client.blocking",
     "tenacity",
 )
-LOADED_ANEW = ("raftmq.cli.output", "typer.rich_utils")
+RELOADED = ("raftmq.cli.output", "typer.rich_utils")
 """They look at the terminal and the environment when they are imported."""
 MESSAGE_BYTES_MAX = 1 << 20
 _exit_codes: list[object] = []
@@ -45,7 +45,7 @@ def load() -> None:
     gc.disable()
     load_node()
     commands = [module.name for module in pkgutil.iter_modules(raftmq.cli.commands.__path__, "raftmq.cli.commands.")]
-    for name in (*LOADED_LATER, *LOADED_ANEW, *(name for name in commands if not name.endswith((".sim", ".chaos")))):
+    for name in (*LOADED_LATER, *RELOADED, *(name for name in commands if not name.endswith((".sim", ".chaos")))):
         importlib.import_module(name)
     gc.freeze()
     gc.enable()
@@ -127,7 +127,7 @@ if __name__ == "__main__":
     load()
     try:
         if serve(socket.socket(fileno=int(sys.argv[1]))):
-            for name in LOADED_ANEW:
+            for name in RELOADED:
                 importlib.reload(sys.modules[name])
             runpy.run_module("raftmq", run_name="__main__", alter_sys=True)
         sys.exit(0)

@@ -24,14 +24,14 @@ from raftmq.config.reading import load
 
 
 @frozen
-class Folder:
+class CertificateDirectory:
     """The files of a cluster's certificates, as its configuration names them."""
 
     config: ClusterConfig
     tls: Tls
 
     @classmethod
-    def of(cls, config_file: Path) -> Folder:
+    def of(cls, config_file: Path) -> CertificateDirectory:
         """Read the configuration file. The cluster need not use TLS yet. Raises ConfigError."""
         config = load(config_file)
         where = {"base": config_file.resolve().parent}
@@ -75,7 +75,7 @@ class Folder:
         return file
 
 
-def make(folder: Folder, days: int = CERTIFICATE_DAYS) -> list[Path]:
+def make(folder: CertificateDirectory, days: int = CERTIFICATE_DAYS) -> list[Path]:
     """Write the certificates and keys that are missing, and return their files."""
     written = []
     if not folder.tls.ca.exists():
@@ -95,7 +95,7 @@ def closed(config: ClusterConfig, directory: Path) -> ClusterConfig:
     tls = Tls.model_validate({}, context={"base": directory.resolve()})
     permissions = Permissions(administrators=(ADMIN_FILE.removesuffix(".pem"),))
     secured = config.model_copy(update={"tls": tls, "permissions": permissions})
-    make(Folder(secured, tls))
+    make(CertificateDirectory(secured, tls))
     return secured
 
 

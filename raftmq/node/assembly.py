@@ -49,15 +49,15 @@ from raftmq.node.broker.cluster_service import restraints
 from raftmq.node.broker.group_admin import LagWatch
 from raftmq.node.broker.monitoring.activity import Activity
 from raftmq.node.broker.queues.dead_letters import DeadLetters
-from raftmq.node.broker.security.acl_dry_run import Rehearsal
+from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.controller.control_loop import ControlLoop, registration
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.disk_epochs import WITNESS_EPOCH, DiskEpochs
 from raftmq.node.controller.formation import Formation
-from raftmq.node.controller.measuring import MEASURE_NODE, Measuring
-from raftmq.node.controller.operation_driver import Operations, Refilling
+from raftmq.node.controller.measuring import MEASURE_NODE, LoadMeter
+from raftmq.node.controller.operation_driver import Operations, VoterRestorer
 from raftmq.node.controller.peers import PeerAddresses, PeerDiscovery
 from raftmq.node.controller.quorum_watch import QuorumWatch
 from raftmq.node.controller.raft_group_admin import GROUP_METHODS, RaftGroupAdmin
@@ -69,7 +69,7 @@ from raftmq.node.coordinator.positions import READ_POSITIONS, GroupPositions
 from raftmq.node.coordinator.transaction_ends import END_TRANSACTIONS, TransactionEnds
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.interfaces import Channel, Clock, Frame, LeaderNotice, PeerInfo, SnapshotPart, Store, Transport
-from raftmq.node.replica.compaction.cleaner import Folder
+from raftmq.node.replica.compaction.cleaner import LogCleaner
 from raftmq.node.replica.compaction.policy import Expiry
 from raftmq.node.replica.liveness.leadership import ReplicaEvents
 from raftmq.node.replica.local_partitions import LocalPartitions
@@ -170,48 +170,66 @@ class NodeCore(ReplicaEvents):
         self.replicas.heartbeats.kafka_address = config.kafka_address(config.node_id)
         cluster, limits, timeouts = config.cluster, config.cluster.limits, config.cluster.timeouts
         self.snapshots = SnapshotSender(self.replicas, reader, limits.snapshot_bytes_per_s)
-        self.folder, self._expiry = Folder(self.replicas, reader), Expiry(self.replicas, reader, clock)
+        self.cleaner, self._expiry = LogCleaner(self.replicas, reader), Expiry(self.replicas, reader, clock)
         self.received = SnapshotReceiver(self.replicas, links.fetch_snapshot)
-        host = self.host = LocalPartitions(
+        local_partitions = self.local_partitions = LocalPartitions(
             self.replicas, reader, clock, limits.produce_memory_bytes, limits.memory_bytes, self.partition_of,
             self._name_of_queue,
         )  # fmt: skip
-        self.queues = LocalQueues(self.host, clock, entropy, self._settings_context, limits.queue_cache_bytes)
+        self.queues = LocalQueues(
+            self.local_partitions, clock, entropy, self._settings_context, limits.queue_cache_bytes
+        )
         self._queue_maintenance = QueueMaintenance(
             self.queues, self.replicas, self._queue_groups, self._partitions_with_queues, limits.queue_held_bytes
         )
         forward = self.forward = Forwarder(self._forward).own
-        self.controller = Controller(cluster, formation.cluster_id, self.host, forward)
+        self.controller = Controller(cluster, formation.cluster_id, self.local_partitions, forward)
         self._reconciler = Reconciler(self.replicas, self.controller.is_current)
         me = registration(config, self.me, store.identity.boot_count)
-        self._caretaker = ControlLoop(self.controller, self.host, me, forward, clock, timeouts.session_timeout_ms)
+        self._control_loop = ControlLoop(
+            self.controller, self.local_partitions, me, forward, clock, timeouts.session_timeout_ms
+        )
         self.epochs = DiskEpochs(self.me, store, self.replicas.write_node, forward, self.replicas.on_frame, entropy)
-        self._acquaintances = self._get_acquainted()
-        self._groups = RaftGroupAdmin(self.host, forward, clock)
-        self._measuring = Measuring(self.host, forward, clock, lambda: self.activity.usage().disk_free_bytes)
+        self._discovery = self._get_acquainted()
+        self._groups = RaftGroupAdmin(self.local_partitions, forward, clock)
+        self._measuring = LoadMeter(
+            self.local_partitions, forward, clock, lambda: self.activity.usage().disk_free_bytes
+        )
         self.operations = Operations(
-            self.controller, self.host, self._groups, self._caretaker.metadata_group, links.identify, clock,
-            self._measuring, limits.snapshot_bytes_per_s,
-        )  # fmt: skip
+            self.controller,
+            self.local_partitions,
+            self._groups,
+            self._control_loop.metadata_group,
+            links.identify,
+            clock,
+            self._measuring,
+            limits.snapshot_bytes_per_s,
+        )
         self.recovery = Recovery(
-            self.controller, self.host, forward, links.identify, lambda: self._peers.dialled, clock,
+            self.controller, self.local_partitions, forward, links.identify, lambda: self._peers.dialled, clock,
             timeouts.election_timeout_ms,
         )  # fmt: skip
-        self._refilling = Refilling(self.controller, self.host, self._groups)
+        self._refilling = VoterRestorer(self.controller, self.local_partitions, self._groups)
         self.routed = RoutingCounts()
         self.coordinator = Coordinator(
-            self.host, lambda: self.controller.image, self.controller.is_current, clock, timeouts.offsets_retention_ms
+            self.local_partitions,
+            lambda: self.controller.image,
+            self.controller.is_current,
+            clock,
+            timeouts.offsets_retention_ms,
         )
-        self._positions = GroupPositions(self.coordinator, self.host, forward, self.controller, clock)
-        self._ends = TransactionEnds(self.host, self.coordinator, forward, self.controller)
-        self.transactions = TransactionCoordinator(self.host, self._ends, self._new_producer_id, clock)
-        self.view = MetadataView(self.host, self.controller, self.queues)
-        self.activity = Activity(host, self.controller, self.coordinator, clock, host.traffic, lambda: self.lag.known)
+        self._positions = GroupPositions(self.coordinator, self.local_partitions, forward, self.controller, clock)
+        self._ends = TransactionEnds(self.local_partitions, self.coordinator, forward, self.controller)
+        self.transactions = TransactionCoordinator(self.local_partitions, self._ends, self._new_producer_id, clock)
+        self.view = MetadataView(self.local_partitions, self.controller, self.queues)
+        self.activity = Activity(
+            local_partitions, self.controller, self.coordinator, clock, local_partitions.traffic, lambda: self.lag.known
+        )
         copies = LogCopies(self.replicas, reader, limits.snapshot_bytes_per_s)
-        self.calls = self._services(store, copies, rng, clock, security, plain_text_clients)
-        self._unused = UnusedTopics(self.controller, self.host, forward, self.calls.readers)
-        self.dead_letters = DeadLetters(self.view, self.calls)
-        self.lag: LagWatch = LagWatch(self.coordinator, self.calls, lambda: self.controller.image, clock)
+        self.dispatcher = self._services(store, copies, rng, clock, security, plain_text_clients)
+        self._unused = UnusedTopics(self.controller, self.local_partitions, forward, self.dispatcher.readers)
+        self.dead_letters = DeadLetters(self.view, self.dispatcher)
+        self.lag: LagWatch = LagWatch(self.coordinator, self.dispatcher, lambda: self.controller.image, clock)
 
     def _services(
         self,
@@ -232,12 +250,14 @@ class NodeCore(ReplicaEvents):
             self._links.is_connected,
             cluster.timeouts.session_timeout_ms,
             lambda: self.process.unready(),
-            lambda: restraints(self.host.backpressure, self.calls.quotas, self.controller.image, clock.tick()),
+            lambda: restraints(
+                self.local_partitions.backpressure, self.dispatcher.quotas, self.controller.image, clock.tick()
+            ),
             slow_sync_ms=lambda: self.process.slow_sync_ms(),
             accepts=self._accepts,
             is_open=not cluster.is_closed,
             enforces_permissions=cluster.permissions is not None,
-            rehearsal=self._rehearsal(),
+            acl_dry_run=self._acl_dry_run(),
             security=security,
             plain_text_clients=plain_text_clients,
             tokens=_tokens(self._config),
@@ -258,11 +278,11 @@ class NodeCore(ReplicaEvents):
         owners = ProducerOwners(lambda: self.controller.image.users.secret, self.controller.ensure_secret)
         return Authorizer(Permissions(section.administrators, self._rules), owners, lambda: self.controller.image)
 
-    def _rehearsal(self) -> Rehearsal | None:
+    def _acl_dry_run(self) -> AclDryRun | None:
         cluster = self._config.cluster
         if cluster.tls is None or cluster.permissions is not None:
             return None
-        return Rehearsal(lambda: self.controller.image.rules, image=lambda: self.controller.image)
+        return AclDryRun(lambda: self.controller.image.rules, image=lambda: self.controller.image)
 
     def _rules(self) -> Rules:
         """The rules of users. Raises NotReady until this process knows at least those that were there when it began:
@@ -283,17 +303,17 @@ class NodeCore(ReplicaEvents):
     @property
     def is_removed(self) -> bool:
         """An operator has removed this node from the cluster, as far as it knows."""
-        return self._caretaker.is_removed
+        return self._control_loop.is_removed
 
     @property
     def trouble(self) -> str:
         """What keeps this node from its part in the cluster until an operator acts; "" if nothing does."""
-        return self.recovery.trouble or self._caretaker.trouble
+        return self.recovery.trouble or self._control_loop.trouble
 
     @property
     def missing(self) -> str:
         """While this node knows no leader of the cluster: which nodes do not answer, and what to do."""
-        return self._acquaintances.missing
+        return self._discovery.missing
 
     def start(self) -> None:
         """Dial the other nodes, and run the replicas on this disk; a new disk gets a replica of the metadata group."""
@@ -309,8 +329,8 @@ class NodeCore(ReplicaEvents):
         """Register, fence, balance, drive operations, look after consumer groups and queues; until cancelled."""
         await asyncio.gather(
             self.epochs.run(),
-            self._caretaker.run(),
-            self._acquaintances.run(),
+            self._control_loop.run(),
+            self._discovery.run(),
             self.operations.run(),
             self._refilling.run(),
             self._unused.run(),
@@ -319,7 +339,7 @@ class NodeCore(ReplicaEvents):
             self.transactions.run(),
             self.lag.run(),
             self._queue_maintenance.run(),
-            self.folder.run(),
+            self.cleaner.run(),
             self._expiry.run(),
             QuorumWatch(self.replicas, self.partition_of).run(),
             self.dead_letters.run(),
@@ -342,7 +362,7 @@ class NodeCore(ReplicaEvents):
         if group is None or any(member.node == node for member in group.node.membership.all):
             return False
         leader = self.controller.controller()
-        return (leader is None or leader[0] != node) and node not in self._acquaintances.members
+        return (leader is None or leader[0] != node) and node not in self._discovery.members
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         if self.has_removed(peer.node) or (self._image.removed and self.recovery.refuses(peer)):
@@ -368,7 +388,7 @@ class NodeCore(ReplicaEvents):
             client_address.set(f"node {call.from_node}")
             caller = Caller.let_in(call.caller.user) if call.HasField("caller") else NODE
             remaining_ms = call.remaining_ms or None
-            response = await self.calls.serve(call.method, call.request, remaining_ms, caller, forwarded=True)
+            response = await self.dispatcher.serve(call.method, call.request, remaining_ms, caller, forwarded=True)
         elif call.method in GROUP_METHODS:
             response = await self._groups.handle(call.method, call.request, call.remaining_ms)
         elif call.method in RECOVERY_METHODS:
@@ -406,11 +426,11 @@ class NodeCore(ReplicaEvents):
         if self._started:
             self.controller.wake_waiting()
 
-    def group_progressed(self, group: Replica) -> None:
-        self.folder.look(group)
+    def group_progressed(self, replica: Replica) -> None:
+        self.cleaner.look(replica)
         if self._started:
-            self._unused.progressed(group)
-        if group.id == CONTROLLER_GROUP and not self._image_due and self._started:
+            self._unused.progressed(replica)
+        if replica.id == CONTROLLER_GROUP and not self._image_due and self._started:
             # Not inside the pump, because following the image creates and removes groups.
             self._image_due = True
             asyncio.get_running_loop().call_soon(self._follow_image)
@@ -418,38 +438,38 @@ class NodeCore(ReplicaEvents):
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
         self.received.ordered(order)
 
-    def campaign_began(self, group: Replica) -> None:
+    def campaign_began(self, replica: Replica) -> None:
         self.elections.campaigns += 1
-        _log.info("campaign", group=group.id, term=group.node.term)
+        _log.info("campaign", group=replica.id, term=replica.node.term)
 
-    def leadership_began(self, group: Replica) -> None:
+    def leadership_began(self, replica: Replica) -> None:
         self.elections.won += 1
-        self._queue_maintenance.leadership_began(group)
-        _log.info("leadership began", group=group.id, term=group.node.term)
+        self._queue_maintenance.leadership_began(replica)
+        _log.info("leadership began", group=replica.id, term=replica.node.term)
 
-    def leadership_ended(self, group: Replica) -> None:
+    def leadership_ended(self, replica: Replica) -> None:
         self.elections.leaderships_ended += 1
-        patience = self._config.cluster.timeouts.election_timeout_ms // 2  # a leader gives up after a full timeout
-        away = missing((voter.node for voter in group.voters()), lambda node: self.replicas.silence(node) > patience)
-        if away:
-            _log.warning("leadership ended", group=group.id, term=group.node.term, reason="quorum lost", away=away)
+        timeout = self._config.cluster.timeouts.election_timeout_ms // 2  # a leader gives up after a full timeout
+        down = missing((voter.node for voter in replica.voters()), lambda node: self.replicas.silence(node) > timeout)
+        if down:
+            _log.warning("leadership ended", group=replica.id, term=replica.node.term, reason="quorum lost", away=down)
         else:
-            _log.info("leadership ended", group=group.id, term=group.node.term, reason="another replica takes over")
+            _log.info("leadership ended", group=replica.id, term=replica.node.term, reason="another replica takes over")
 
-    def history_conflict(self, group: Replica, conflict: str) -> None:
-        last = group.node.last_index
+    def history_conflict(self, replica: Replica, conflict: str) -> None:
+        last = replica.node.last_index
         _log.error(
             "the other replicas contradict what is committed here",
-            group=group.id, conflict=conflict, last_index=last, next_offset=group.machine.next_offset,
+            group=replica.id, conflict=conflict, last_index=last, next_offset=replica.machine.next_offset,
         )  # fmt: skip
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
         self.elections.started_over += 1
         _log.error("damaged replica is rebuilt", group=group, reason=reason)
 
-    def replica_halted(self, group: Replica) -> None:
+    def replica_halted(self, replica: Replica) -> None:
         self.elections.halts += 1
-        _log.error("replica halted", group=group.id, term=group.node.term, reason=group.halted)
+        _log.error("replica halted", group=replica.id, term=replica.node.term, reason=replica.halted)
 
     def _follow_image(self) -> None:
         self._image_due = False
@@ -458,11 +478,11 @@ class NodeCore(ReplicaEvents):
             are_rules_new = image.rules is not self._image.rules
             grown = image.grown_since(self._image)
             self.queues.end_waits(grown)
-            self.host.end_waits(set(grown))
+            self.local_partitions.end_waits(set(grown))
             self._queue_maintenance.follow(self._image, image)
             self._adopt(image)
-            if are_rules_new and self.calls.authorizer is not None:
-                self.calls.authorizer.rules_changed()
+            if are_rules_new and self.dispatcher.authorizer is not None:
+                self.dispatcher.authorizer.rules_changed()
         self._reconciler.follow(image)
         self.controller.wake_waiting()
 
@@ -498,9 +518,9 @@ class NodeCore(ReplicaEvents):
         self._image = image
         self._peers.follow(image, self._unreached())
         nodes = self._peers.dialled
-        strangers = {node: at for node, at in self._acquaintances.addresses.items() if node not in nodes}
-        self._links.set_peers(nodes | strangers)
-        self.replicas.set_nodes(sorted({*nodes, *strangers, self.me.node}))
+        unknown = {node: at for node, at in self._discovery.addresses.items() if node not in nodes}
+        self._links.set_peers(nodes | unknown)
+        self.replicas.set_nodes(sorted({*nodes, *unknown, self.me.node}))
 
     def _get_acquainted(self) -> PeerDiscovery:
         here = self._config.peer_address
@@ -552,12 +572,12 @@ class NodeCore(ReplicaEvents):
         deadline = loop.time() + self._config.cluster.timeouts.shutdown_timeout_ms / 1000
         stuck: set[GroupId] = set()
         while loop.time() < deadline:
-            led = [group for group in self.host.led_groups() if group not in stuck]
+            led = [group for group in self.local_partitions.led_groups() if group not in stuck]
             if not led:
                 return
             for group in led:
                 try:
-                    self.host.transfer(group, None)
+                    self.local_partitions.transfer(group, None)
                 except RaftmqError as error:
                     _log.info("leadership stays until the end", group=group, reason=error.message)
                     stuck.add(group)

@@ -298,12 +298,12 @@ class SnapshotHead:
     anchor: Anchor
     first_index: LogIndex
     base: bytes = b""
-    """What is left of the entries before ``raft_start``, as the sender's row says it (``records.base.BaseRow``). Empty:
-    nothing, or nothing that can still be read."""
+    """What is left of the entries before ``raft_start``, as the sender's row says it (``records.base.SegmentRow``).
+    Empty: nothing, or nothing that can still be read."""
 
 
 @frozen
-class SnapshotBase:
+class SnapshotSegment:
     """Records of the base, by offset: all of them follow a head whose ``first_index`` is its ``raft_start``, and come
     before the entries."""
 
@@ -331,7 +331,7 @@ class SnapshotEnd:
     digest: bytes
 
 
-SnapshotPart = SnapshotHead | SnapshotBase | SnapshotEntries | SnapshotState | SnapshotEnd
+SnapshotPart = SnapshotHead | SnapshotSegment | SnapshotEntries | SnapshotState | SnapshotEnd
 
 
 # -- transport -----------------------------------------------------------------------------------------------------

@@ -100,7 +100,7 @@ class Node:
         self._config = config
         self._formation: Formation | None = None
         self._has_lost_history = False
-        self._assembly: NodeCore | None = None
+        self._node_core: NodeCore | None = None
         self._driver: Driver | None = None
         self._counts = CallCounts()
         self._observed = NodeParts(config, self._counts, lines_dropped)
@@ -152,17 +152,17 @@ class Node:
             raise HistoryLost("it is suspect now")
         observed.formation = self._formation
         peers.cluster_id = self._formation.cluster_id
-        assembly = await self._assemble(store, info, self._formation)
-        client_server = await self._serve_clients(assembly)
-        closers.push_async_callback(assembly.hand_over)
+        node_core = await self._assemble(store, info, self._formation)
+        client_server = await self._serve_clients(node_core)
+        closers.push_async_callback(node_core.hand_over)
         closers.callback(client_server.leave)
-        upkeep = asyncio.create_task(assembly.upkeep(), name="upkeep")
+        upkeep = asyncio.create_task(node_core.upkeep(), name="upkeep")
         upkeep.add_done_callback(self._upkeep_ended)
         closers.callback(upkeep.cancel)
         observed.is_serving = True
         _log.info("serving clients", address=str(config.client_bind), cluster=self._formation.cluster_id)
 
-    async def _serve_clients(self, assembly: NodeCore) -> ClientServer:
+    async def _serve_clients(self, node_core: NodeCore) -> ClientServer:
         """Open the ports for clients. Raises OSError."""
         config, security, closers = self._config, self._security, self._closers
         # At a port that accepts TLS and plain text each connection takes three descriptors.
@@ -173,18 +173,18 @@ class Node:
         for_kafka, for_amqp, for_sqs = (0 if other is None else share for other in others)
         server = ClientServer(
             str(config.client_bind),
-            assembly.calls,
+            node_core.dispatcher,
             max_message_bytes=config.cluster.limits.max_message_bytes,
             max_connections=room - for_kafka - for_amqp - for_sqs,
             counts=self._counts,
-            budget=assembly.host.budget,
+            budget=node_core.local_partitions.budget,
             reflection=config.cluster.reflection,
             credentials=security.listening(
                 client_certificates=config.cluster.tls is not None and config.cluster.tls.client_certificates
             ),
             plain_text=self._plain_text if security.accepts_both else None,
             identification=Identification(
-                assembly.calls.authenticator,
+                node_core.dispatcher.authenticator,
                 has_tls=config.cluster.tls is not None,
                 enforced=config.cluster.permissions is not None,
             ),
@@ -195,17 +195,25 @@ class Node:
             from raftmq.protocols.kafka.port import KafkaPort  # a node without the port does not pay for its code
 
             kafka = KafkaPort(
-                config, port, assembly.kafka_address, for_kafka, assembly.calls, assembly.view, assembly.coordinator,
-                self._counts, security, self._plain_text,
-            )  # fmt: skip
+                config,
+                port,
+                node_core.kafka_address,
+                for_kafka,
+                node_core.dispatcher,
+                node_core.view,
+                node_core.coordinator,
+                self._counts,
+                security,
+                self._plain_text,
+            )
             await self._open(kafka)
         if any(node.amqp_port for node in config.cluster.nodes):
-            await self._serve_amqp(assembly, for_amqp)
+            await self._serve_amqp(node_core, for_amqp)
         if any(node.sqs_port for node in config.cluster.nodes):
-            await self._serve_sqs(assembly, for_sqs)
+            await self._serve_sqs(node_core, for_sqs)
         return server
 
-    async def _serve_amqp(self, assembly: NodeCore, connections_max: int) -> None:
+    async def _serve_amqp(self, node_core: NodeCore, connections_max: int) -> None:
         """A cluster without such a port pays nothing for it, not even the imports."""
         from raftmq.protocols.amqp.context import Parts
         from raftmq.protocols.amqp.listener import AmqpPort
@@ -213,23 +221,25 @@ class Node:
 
         config, links = self._config, self._observed.transport
         assert links is not None
-        parts = Parts(config.cluster, assembly.view, assembly.calls, self._counts, assembly.forward, links.is_connected)
+        parts = Parts(
+            config.cluster, node_core.view, node_core.dispatcher, self._counts, node_core.forward, links.is_connected
+        )
         host = self._observed.amqp = VirtualHost(parts)
-        assembly.dead_letters.carrier = host.dead_letters.carrier
+        node_core.dead_letters.carrier = host.dead_letters.carrier
         self._closers.push_async_callback(parts.cancel)
         parts.spawn(host.run()).add_done_callback(self._upkeep_ended)
         if (port := config.entry.amqp_port) is not None:
             listen_at = config.entry.bind_host, port
             await self._open(AmqpPort(host, listen_at, connections_max, self._security, self._plain_text))
 
-    async def _serve_sqs(self, assembly: NodeCore, connections_max: int) -> None:
+    async def _serve_sqs(self, node_core: NodeCore, connections_max: int) -> None:
         """Also a node without the port carries out the move tasks of the queues that it leads."""
         from raftmq.protocols.sqs.context import Parts
         from raftmq.protocols.sqs.listener import SqsDoor
         from raftmq.protocols.sqs.moves import Mover
 
         config = self._config
-        parts = self._observed.sqs = Parts(config.cluster, assembly.view, assembly.calls, self._counts)
+        parts = self._observed.sqs = Parts(config.cluster, node_core.view, node_core.dispatcher, self._counts)
         moving = asyncio.create_task(Mover(parts).run(), name="sqs-moves")
         moving.add_done_callback(self._upkeep_ended)
         self._closers.callback(moving.cancel)
@@ -277,7 +287,7 @@ class Node:
         )
         self._closers.push_async_callback(transport.close)
         driver = self._driver = self._observed.driver = Driver(store, self._failed)
-        assembly = NodeCore(
+        node_core = NodeCore(
             self._config,
             formation,
             store,
@@ -289,32 +299,32 @@ class Node:
             security=self._security,
             plain_text_clients=self._plain_text.hosts,
         )
-        self._assembly = assembly
-        if assembly.calls.authorizer is not None:
-            assembly.calls.authorizer.audit = self._audit(assembly, store)
-        assembly.process = ProcessFacts(
+        self._node_core = node_core
+        if node_core.dispatcher.authorizer is not None:
+            node_core.dispatcher.authorizer.audit = self._audit(node_core, store)
+        node_core.process = ProcessFacts(
             unready=self._observed.unready,
             slow_sync_ms=lambda: int(driver.stats.slow_sync_s(time.monotonic()) * 1000),
             accepts=accepts_connections,
         )
-        assembly.start()
-        driver.start(assembly.replicas)
-        self._observed.assembly = assembly
-        self._sample_activity(assembly)
+        node_core.start()
+        driver.start(node_core.replicas)
+        self._observed.node_core = node_core
+        self._sample_activity(node_core)
         self._closers.push_async_callback(driver.stop)
-        space = self._observed.space = self._watch_space(store, assembly, driver)
+        space = self._observed.space = self._watch_space(store, node_core, driver)
         self._closers.push_async_callback(space.stop)
         await space.start()
-        memory = MemoryWatch(assembly.host.budget, resident_bytes, trim_allocator)
+        memory = MemoryWatch(node_core.local_partitions.budget, resident_bytes, trim_allocator)
         self._closers.callback(memory.stop)
         memory.start()
-        tails = assembly.replicas.maintenance.tails
+        tails = node_core.replicas.maintenance.tails
         idle = IdleMemory(lambda: store.memory_bytes, store.give_back, lambda: tails.total, tails.shrink, driver.fail)
         self._closers.push_async_callback(idle.stop)
         idle.start()
-        return assembly
+        return node_core
 
-    def _sample_activity(self, assembly: NodeCore) -> None:
+    def _sample_activity(self, node_core: NodeCore) -> None:
         def measure() -> Usage:
             space = None if self._observed.space is None else self._observed.space.space
             return Usage(
@@ -324,24 +334,24 @@ class Node:
                 0 if space is None else space.free,
             )
 
-        assembly.activity.measure = measure
-        sampling = asyncio.create_task(assembly.activity.run(), name="activity")
+        node_core.activity.measure = measure
+        sampling = asyncio.create_task(node_core.activity.run(), name="activity")
         self._closers.callback(sampling.cancel)
 
-    def _audit(self, assembly: NodeCore, store: RocksStore) -> AuditLog:
+    def _audit(self, node_core: NodeCore, store: RocksStore) -> AuditLog:
         log = AuditLog(
-            store.directory, self._config.node_id, lambda: assembly.controller.image.cluster_version >= features.USERS
+            store.directory, self._config.node_id, lambda: node_core.controller.image.cluster_version >= features.USERS
         )
         self._closers.push_async_callback(asyncio.to_thread, log.close)
-        assembly.calls.authenticator.note_failure = log.login_failed
+        node_core.dispatcher.authenticator.note_failure = log.login_failed
         return log
 
-    def _watch_space(self, store: RocksStore, assembly: NodeCore, driver: Driver) -> SpaceWatch:
+    def _watch_space(self, store: RocksStore, node_core: NodeCore, driver: Driver) -> SpaceWatch:
         limits = self._config.cluster.limits
         return SpaceWatch(
             lambda: measure(self._config.data_directory, store.unflushed_bytes),
             Watermark(limits.free_space_percent, limits.free_space_bytes),
-            assembly.replicas.heartbeats.set_disk,
+            node_core.replicas.heartbeats.set_disk,
             store.reclaim,
             driver.fail,
         )
@@ -371,47 +381,47 @@ class Node:
     # -- what other nodes ask ----------------------------------------------------------------------------------------
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
-        if self._assembly is not None and self._driver is not None:
+        if self._node_core is not None and self._driver is not None:
             with self._driver.fatal():
-                self._assembly.on_frame(peer, frame)
+                self._node_core.on_frame(peer, frame)
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
-        if self._assembly is not None and self._driver is not None:
+        if self._node_core is not None and self._driver is not None:
             with self._driver.fatal():
-                self._assembly.on_peer_up(node, channel)
+                self._node_core.on_peer_up(node, channel)
 
     def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
-        if self._assembly is not None and self._driver is not None:
+        if self._node_core is not None and self._driver is not None:
             with self._driver.fatal():
-                self._assembly.on_peer_lost(node, boot)
+                self._node_core.on_peer_lost(node, boot)
 
     def _has_removed(self, node: NodeId) -> bool:
-        return self._assembly is not None and self._assembly.has_removed(node)
+        return self._node_core is not None and self._node_core.has_removed(node)
 
     async def _identified(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
         if self._formation is None:
             return empty_answer(self._me, self._config.cluster.seed_digest)
-        if self._assembly is not None:
-            return self._assembly.identified(request)
+        if self._node_core is not None:
+            return self._node_core.identified(request)
         return self._formation.answer(self._me, lost_history=self._has_lost_history)
 
     async def _snapshot(self, group: GroupId, from_index: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
-        if self._assembly is None:
+        if self._node_core is None:
             raise NotReady("this node is still starting")
-        async with aclosing(self._assembly.snapshots.send(group, from_index)) as parts:
+        async with aclosing(self._node_core.snapshots.send(group, from_index)) as parts:
             async for part in parts:
                 yield part
 
     def partition_of(self, group: GroupId) -> tuple[str, PartitionId] | None:
         """Return the (topic, partition) that `group` replicates, as far as this node knows."""
-        return None if self._assembly is None else self._assembly.partition_of(group)
+        return None if self._node_core is None else self._node_core.partition_of(group)
 
     async def _forwarded(self, call: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
-        if self._assembly is None:
+        if self._node_core is None:
             raise NotReady(self._observed.waiting or "this node is still starting")
         if (amqp := self._observed.amqp) is not None and amqp.answers(call.method):
             return peer_pb2.ForwardResponse(response=await amqp.answer(call.method, call.request))
-        return await self._assembly.serve_forwarded(call)
+        return await self._node_core.serve_forwarded(call)
 
 
 # -- the process -----------------------------------------------------------------------------------------------------
@@ -486,13 +496,13 @@ def _after(failure: BaseException) -> int:
     return EXIT_NOT_YET if isinstance(failure, StorageExhausted) else EXIT_STORAGE_FAILED
 
 
-def _may_pass(refusal: Exception) -> bool:
+def _may_pass(error: Exception) -> bool:
     """Return whether the cause may soon be over, as when a host starts: its name or address does not exist yet, the
     previous process still has its ports, or the other nodes are about to be restarted with TLS."""
     passing = (errno.EADDRNOTAVAIL, errno.EADDRINUSE)
-    if isinstance(refusal, CutOff | socket.gaierror) or is_shortage(refusal):
+    if isinstance(error, CutOff | socket.gaierror) or is_shortage(error):
         return True
-    return getattr(refusal, "errno", None) in passing
+    return getattr(error, "errno", None) in passing
 
 
 def _run_until_stopped(config: NodeConfig, sink: LogSink) -> int:
@@ -516,9 +526,9 @@ def run(cluster: ClusterConfig, node_id: NodeId) -> int:
         _log.info("starting", version=__version__, pid=os.getpid(), data=str(config.data_directory))
         try:
             return _run_until_stopped(config, sink)
-        except (StorageRefused, CertificateError, CutOff, OSError) as refusal:
-            reason = f"node {node_id} cannot start: {refusal}"
-            status = EXIT_NOT_YET if _may_pass(refusal) else EXIT_REFUSED
+        except (StorageRefused, CertificateError, CutOff, OSError) as error:
+            reason = f"node {node_id} cannot start: {error}"
+            status = EXIT_NOT_YET if _may_pass(error) else EXIT_REFUSED
         except (StorageError, StorageExhausted) as failure:
             reason = f"node {node_id} cannot use its data directory: {failure}"
             status = _after(failure)

@@ -136,5 +136,5 @@ async def test_the_command_tells_scripts_whether_the_file_can_be_used(raftmq_com
     assert (bad.code, bad.document["usable"]) == (2, False)
     text = "1 is already used by another node"
     assert bad.document["findings"] == [{"severity": "error", "line": 5, "key": "nodes[1].id", "text": text}]
-    away = await raftmq_command("config", "check", RAFTMQ_CONFIG="away.yml")
-    assert (away.code, "away.yml cannot be used" in away.err) == (2, True)
+    down = await raftmq_command("config", "check", RAFTMQ_CONFIG="away.yml")
+    assert (down.code, "away.yml cannot be used" in down.err) == (2, True)

@@ -179,8 +179,8 @@ async def test_whoever_ends_it_does_not_wait_for_the_delivery_timeout(
 
 async def test_who_looks_something_up_is_told_soon_why_there_is_no_answer(cluster: FakeCluster) -> None:
     """The time is over, here at once: what was waited out is raised, whatever else failed since."""
-    away = Unavailable("cannot connect")
-    cluster.script("ListTopics", *[Fault(refuse=error) for error in (NoLeader("no quorum"), away, away, away)])
+    down = Unavailable("cannot connect")
+    cluster.script("ListTopics", *[Fault(refuse=error) for error in (NoLeader("no quorum"), down, down, down)])
 
     async def look_up() -> None:
         async with Target(cluster.addresses, Path()).look_up() as client:

@@ -97,7 +97,7 @@ async def test_a_topic_that_refuses_is_told_beside_those_that_did_not(
     await client_command("exchange", "declare", "all", "--kind", "fanout")
     for topic in "ab":
         await client_command("exchange", "bind", "all", "-t", topic)
-    cluster.exchanges.refusals["b"] = [MessageTooLarge("1 MiB")]
+    cluster.exchanges.rejections["b"] = [MessageTooLarge("1 MiB")]
     ended = await client_command("publish", "all", "--json", stdin=b"x\n")
     assert ended.code == REFUSED
     assert "topic b" in ended.err

@@ -22,7 +22,7 @@ from tests.integration.workload import until
 from tests.support.integration.observe import CLOCK
 
 OK, FAILED, USAGE, REFUSED = 0, 1, 2, 4
-PATIENCE_MS = "60000"
+TIMEOUT_MS = "60000"
 KEPT_S = 30
 """So long the partitions of an --instance wait for it."""
 
@@ -65,7 +65,7 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     listed = await command("queue", "list", "jobs")
     assert cells(listed) == [["topic", "group", "version", "paused"], ["jobs", "mail", "2", "no"]]
 
-    parked = await command("queue", "receive", "jobs", "mail", "--max", "2", "--then", "park", "--wait-ms", PATIENCE_MS)
+    parked = await command("queue", "receive", "jobs", "mail", "--max", "2", "--then", "park", "--wait-ms", TIMEOUT_MS)
     assert (parked.code, parked.out) == (OK, "0\n1\n")
     taken = await command(
         "queue", "receive", "jobs", "mail", "--json", "--wait-ms", "0"
@@ -96,11 +96,9 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     assert (late.code, "too late for mail" in late.err) == (FAILED, True)
     resumed = await command("queue", "resume", "jobs", "mail")
     assert (resumed.code, "breaker closed" in resumed.out) == (OK, True)
-    piped = await command(
-        "queue", "pipe", "jobs", "shout", "--max", "5", "--wait-ms", PATIENCE_MS, "--", "tr", "1", "x"
-    )
+    piped = await command("queue", "pipe", "jobs", "shout", "--max", "5", "--wait-ms", TIMEOUT_MS, "--", "tr", "1", "x")
     assert (piped.code, piped.err) == (OK, "5 messages done\n")
-    failing = ("queue", "pipe", "jobs", "other", "--max", "1", "--wait-ms", PATIENCE_MS, "--", "false")
+    failing = ("queue", "pipe", "jobs", "other", "--max", "1", "--wait-ms", TIMEOUT_MS, "--", "false")
     rules = ("breaker_failures=1", "breaker_pause_ms=3600000")
     assert (await command("queue", "set", "jobs", "other", *rules)).code == OK
     failed = await command(*failing)
@@ -123,9 +121,9 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
     assert (unknown.code, "not known to be processed: job-1" in unknown.err) == (FAILED, True)
     sought = await command("queue", "seek", "jobs", "mail", "4", "--yes")
     assert (sought.code, cells(sought)[1]) == (OK, ["0", "4"])
-    anew = await command("queue", "seek", "jobs", "mail", "earliest", "--yes")
-    assert (anew.code, cells(anew)[1:]) == (OK, [["0", "0"], ["1", "0"]])
-    again = await command("queue", "receive", "jobs", "mail", "-p", "0", "--max", "2", "--wait-ms", PATIENCE_MS)
+    recreated = await command("queue", "seek", "jobs", "mail", "earliest", "--yes")
+    assert (recreated.code, cells(recreated)[1:]) == (OK, [["0", "0"], ["1", "0"]])
+    again = await command("queue", "receive", "jobs", "mail", "-p", "0", "--max", "2", "--wait-ms", TIMEOUT_MS)
     assert again.out == "0\n1\n"
     purged = await command("queue", "purge", "jobs", "mail", "--yes")
     assert (purged.code, purged.out.split()[0], int(purged.out.split()[1]) > 0) == (OK, "purged", True)
@@ -139,7 +137,7 @@ async def test_a_queue_is_made_worked_on_looked_at_and_deleted(command: Command)
 
 @pytest.mark.integration
 async def test_messages_are_held_and_settled_by_their_tokens(command: Command) -> None:
-    hold = ("queue", "receive", "jobs", "mail", "--then", "hold", "--wait-ms", PATIENCE_MS, "--lease-ms", "3600000")
+    hold = ("queue", "receive", "jobs", "mail", "--then", "hold", "--wait-ms", TIMEOUT_MS, "--lease-ms", "3600000")
     held = await command(*hold, "--max", "4", "--worker", "[/me]", "-p", "0")
     assert held.code == OK
     tokens, values = zip(*(line.split(" ") for line in held.out.splitlines()), strict=True)
@@ -175,7 +173,7 @@ async def test_work_is_known_by_the_key_that_it_was_acknowledged_with(command: C
     """Two messages tell of the same order: it is packed once."""
     assert (await command("produce", "jobs", "-p", "1", "-H", "order=7", stdin=b"a\nb\n")).code == OK
     piped = await command(
-        "queue", "pipe", "jobs", "packing", "--max", "7", "--wait-ms", PATIENCE_MS, "--processed-key", "header:order",
+        "queue", "pipe", "jobs", "packing", "--max", "7", "--wait-ms", TIMEOUT_MS, "--processed-key", "header:order",
         "--", "sed", "s/^/packed /",
     )  # fmt: skip
     assert (piped.code, piped.err) == (
@@ -188,7 +186,7 @@ async def test_work_is_known_by_the_key_that_it_was_acknowledged_with(command: C
     assert published.out == "a\nb\npacked a\n"
 
     held = await command(
-        "queue", "receive", "jobs", "mail", "-p", "1", "--max", "2", "--then", "hold", "--wait-ms", PATIENCE_MS,
+        "queue", "receive", "jobs", "mail", "-p", "1", "--max", "2", "--then", "hold", "--wait-ms", TIMEOUT_MS,
         "--lease-ms", "3600000",
     )  # fmt: skip
     tokens = [line.split()[0] for line in held.out.splitlines()]
@@ -217,7 +215,7 @@ async def test_lines_are_sent_with_a_priority_for_later_or_not_for_ever(command:
     assert once.document["scheduled"] == [run]
 
     taken = await command(
-        "queue", "receive", "jobs", "mail", "-p", "1", "--max", "2", "--json", "--wait-ms", PATIENCE_MS
+        "queue", "receive", "jobs", "mail", "-p", "1", "--max", "2", "--json", "--wait-ms", TIMEOUT_MS
     )
     messages = [json.loads(line) for line in taken.out.splitlines()]
     assert [(message["value"], message["headers"]) for message in messages] == [
@@ -246,7 +244,7 @@ async def test_a_group_that_has_too_much_before_it_loses_messages_and_says_how_m
     await until(is_relieved)
     described = await command("queue", "describe", "jobs", "mail")
     assert [row[8:] for row in cells(described)[1:]] == [["overflowed"], ["4"], ["0"], ["4"]]
-    taken = await command("queue", "receive", "jobs", "other", "--max", "5", "--wait-ms", PATIENCE_MS)
+    taken = await command("queue", "receive", "jobs", "other", "--max", "5", "--wait-ms", TIMEOUT_MS)
     assert taken.out.split() == ["0", "1", "2", "3", "4"]
     refused = await command("queue", "set", "jobs", "mail", "overflow=sample", "sample_one_in=1")
     assert (refused.code, "sample_one_in is 1, allowed are 2 to" in refused.err) == (REFUSED, True)
@@ -263,8 +261,8 @@ async def test_offsets_of_a_group_are_set_shown_and_forgotten(command: Command) 
     assert (await command("group", "reset", "readers", "-t", "jobs", "--to", "2")).code == OK
     back = await command("group", "reset", "readers", "-t", "jobs", "--shift=-1", "-p", "0", "--json")
     assert back.document == [{"partition": 0, "before": 2, "after": 1}]
-    anew = await command("group", "reset", "readers", "-t", "jobs", "--to", "earliest", "-p", "0", "--json")
-    assert anew.document == [{"partition": 0, "before": 1, "after": 0}]
+    recreated = await command("group", "reset", "readers", "-t", "jobs", "--to", "earliest", "-p", "0", "--json")
+    assert recreated.document == [{"partition": 0, "before": 1, "after": 0}]
     note = ("--metadata", "by ann")
     assert (await command("group", "reset", "readers", "-t", "jobs", "--to", "1", "-p", "0", *note)).code == OK
     assert cells(await command("group", "list"))[1:] == [["readers", "0"]]
@@ -355,10 +353,10 @@ async def test_a_member_with_a_name_comes_back_to_its_partitions_and_nobody_else
                 places(second),
                 list(told),
             )
-            away_s = time.monotonic() - began
+            down_s = time.monotonic() - began
     given, kept = ("jobs", 1), ("jobs", 0)
     expected = ([(1, 0), (1, 1)], {"": (kept,), "till-1": (given,)}, [(1, 2), (1, 3)], [[kept, given], [given]])
-    assert found == expected or away_s >= KEPT_S
+    assert found == expected or down_s >= KEPT_S
 
 
 @pytest.mark.integration

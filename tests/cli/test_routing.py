@@ -13,7 +13,7 @@ from tests.integration.clusters import Spare
 pytestmark = pytest.mark.integration
 
 OK, REFUSED, UNAVAILABLE = 0, 4, 3
-PATIENCE_MS = "60000"
+TIMEOUT_MS = "60000"
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ async def test_a_request_is_answered_by_a_command(command: Command) -> None:
     for topic in ("quotes", "replies"):
         assert (await command("topic", "create", topic, "--partitions", "1")).code == OK
     asked, sold = await asyncio.gather(
-        command("request", "quotes", "an apple", "--reply-to", "replies", "--timeout-ms", PATIENCE_MS),
+        command("request", "quotes", "an apple", "--reply-to", "replies", "--timeout-ms", TIMEOUT_MS),
         command(
             "queue",
             "pipe",
@@ -59,7 +59,7 @@ async def test_a_request_is_answered_by_a_command(command: Command) -> None:
             "--max",
             "1",
             "--wait-ms",
-            PATIENCE_MS,
+            TIMEOUT_MS,
             "--reply",
             "--",
             "tr",
@@ -71,7 +71,7 @@ async def test_a_request_is_answered_by_a_command(command: Command) -> None:
     assert (asked.code, asked.out) == (OK, "An Apple\n")
     (await command("produce", "quotes", stdin=b"nobody asks\n"))
     idle = await command(
-        "queue", "pipe", "quotes", "sellers", "--max", "1", "--wait-ms", PATIENCE_MS, "--reply", "--", "cat"
+        "queue", "pipe", "quotes", "sellers", "--max", "1", "--wait-ms", TIMEOUT_MS, "--reply", "--", "cat"
     )
     assert (idle.code, idle.err) == (OK, "1 messages done\n")
     assert await read(command, "replies", 1) == ["An", "Apple"]

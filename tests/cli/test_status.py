@@ -229,8 +229,8 @@ def test_a_replica_that_comes_back_is_not_shown_in_sync() -> None:
     assert [suspect.returning("orders", whole, number) for number in (1, 2, 3)] == ["", "", "suspect"]
     row = dict(zip(status.PARTITION_COLUMNS, status.partition_row(TOPIC, whole, suspect), strict=True))
     assert (row["in sync"], row["coming back"]) == ("1 2", "[yellow]3: suspect[/]")
-    away = replace(GOOD, replicas={**GOOD.replicas, 3: None})
-    assert away.returning("orders", behind, 3) == "away"
+    down = replace(GOOD, replicas={**GOOD.replicas, 3: None})
+    assert down.returning("orders", behind, 3) == "away"
     assert status.partition_row(TOPIC, whole, GOOD)[6] == "-"
 
 

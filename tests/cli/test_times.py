@@ -78,13 +78,13 @@ async def test_what_is_so_far_from_now_is_counted_by_the_clock_of_the_cluster(
     client_command: Command, cluster: FakeCluster
 ) -> None:
     """The sender's own was an hour behind, and what was to come in half an hour came at once."""
-    hour_ms, patience_ms = 3_600_000, 60_000
+    hour_ms, timeout_ms = 3_600_000, 60_000
     cluster.time_ms = 1_700_000_000_000 + hour_ms  # an hour after all records of the fake were appended
     (partition,) = cluster.create("orders")
     sent = await client_command("produce", "orders", "--deliver-at", "1h", "--expires-at", "2h", stdin=b"later\n")
     assert sent.code == 0
     (record,) = decode_records(partition.batches[0].header, partition.batches[0].records)
-    assert 0 <= record.deliver_at_ms - cluster.time_ms - hour_ms < patience_ms
-    assert 0 <= record.expires_at_ms - cluster.time_ms - 2 * hour_ms < patience_ms
+    assert 0 <= record.deliver_at_ms - cluster.time_ms - hour_ms < timeout_ms
+    assert 0 <= record.expires_at_ms - cluster.time_ms - 2 * hour_ms < timeout_ms
     assert (await client_command("consume", "orders", "--from", "90m")).out == "later\n"
     assert (await client_command("consume", "orders", "--from", "30m")).out == ""

@@ -27,7 +27,7 @@ class FakeExchangeState:
 
     def __init__(self) -> None:
         self.image = MetadataImage()
-        self.refusals: dict[str, list[RaftmqError]] = {}
+        self.rejections: dict[str, list[RaftmqError]] = {}
         """By topic: what the next publishes to it end in."""
 
     def decide(self, cluster: FakeCluster, decide: Any) -> MetadataImage:
@@ -107,9 +107,9 @@ class FakeExchanges(FakeService, exchanges_pb2_grpc.ExchangesServicer):
         return answer
 
     def _append(self, result: Any, request: Any) -> None:
-        refusals = self._cluster.exchanges.refusals.get(result.topic)
-        if refusals:
-            result.error.CopyFrom(grpc_status.to_message(refusals.pop(0)))
+        rejections = self._cluster.exchanges.rejections.get(result.topic)
+        if rejections:
+            result.error.CopyFrom(grpc_status.to_message(rejections.pop(0)))
             return
         partition = self._cluster.partition(result.topic, 0)
         offset, duplicate = partition.append(make_batch(request.records, message_id=request.message_id))

@@ -29,11 +29,11 @@ async def test_a_producer_says_what_is_known_of_its_records(
     await producer.send(b"a")
     called = cluster.count(method)
     cluster.script(method, Fault(gate=asyncio.Event()))
-    under_way = await producer.enqueue(b"b")
+    in_flight = await producer.enqueue(b"b")
     await cluster.called(method, called + 1)
     await opened.close()
     with pytest.raises(errors.Unavailable) as unknown:
-        await under_way
+        await in_flight
     assert unknown.value.outcome is Outcome.UNKNOWN
     with pytest.raises(errors.Unavailable) as closed:
         await producer.send(b"c")

@@ -31,7 +31,7 @@ def member(name: str = "a", epoch: int = 1) -> Any:
     return SimpleNamespace(member_id=name, epoch=epoch, refused=lambda _member_id: None)
 
 
-def refusal() -> groups_pb2.CommitOffsetsResponse:
+def rejection() -> groups_pb2.CommitOffsetsResponse:
     error = grpc_status.to_message(StaleMember("another one reads it"))
     return groups_pb2.CommitOffsetsResponse(
         refused=[groups_pb2.RefusedOffset(topic="orders", partition=0, error=error)]
@@ -46,7 +46,7 @@ async def test_a_commit_that_is_refused_at_once_surely_does_not_count() -> None:
     with pytest.raises(UnknownMember) as caught:
         await commit(NoLeader("nobody leads"), UnknownMember("its session expired"))
     assert caught.value.outcome is Outcome.NOT_APPLIED
-    assert (await commit(refusal()))[KEY].outcome is Outcome.NOT_APPLIED
+    assert (await commit(rejection()))[KEY].outcome is Outcome.NOT_APPLIED
 
 
 async def test_nobody_knows_of_a_commit_that_is_refused_only_when_it_is_repeated() -> None:
@@ -54,7 +54,7 @@ async def test_nobody_knows_of_a_commit_that_is_refused_only_when_it_is_repeated
     with pytest.raises(UnknownMember) as caught:
         await commit(LOST, UnknownMember("its session expired"))
     assert caught.value.outcome is Outcome.UNKNOWN
-    assert (await commit(LOST, refusal()))[KEY].outcome is Outcome.UNKNOWN
+    assert (await commit(LOST, rejection()))[KEY].outcome is Outcome.UNKNOWN
 
 
 async def test_the_last_error_does_not_hide_that_an_attempt_before_may_have_counted() -> None:
@@ -142,4 +142,6 @@ async def test_nobody_knows_of_a_commit_from_outside_whose_repetition_is_refused
     with pytest.raises(GroupNotEmpty) as caught:
         await commit_outside(ScriptedCalls(GroupNotEmpty("it has members")), {KEY: 7}, "", 60_000)
     assert caught.value.outcome is Outcome.NOT_APPLIED
-    assert (await commit_outside(ScriptedCalls(LOST, refusal()), {KEY: 7}, "", 60_000))[KEY].outcome is Outcome.UNKNOWN
+    assert (await commit_outside(ScriptedCalls(LOST, rejection()), {KEY: 7}, "", 60_000))[
+        KEY
+    ].outcome is Outcome.UNKNOWN

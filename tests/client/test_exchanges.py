@@ -103,7 +103,7 @@ async def test_what_some_topics_refuse_is_completed_and_nothing_is_there_twice(
     cluster: FakeCluster, client: Client
 ) -> None:
     await routes(cluster, client)
-    cluster.exchanges.refusals["b"] = [errors.NoLeader("an election"), errors.NotEnoughReplicas("one of two")]
+    cluster.exchanges.rejections["b"] = [errors.NoLeader("an election"), errors.NotEnoughReplicas("one of two")]
     cluster.script("Publish", Fault(lose_answer=True))
     published = await client.publish("events", b"v", routing_key="x")
     assert values(cluster) == ([b"v"], [b"v"])
@@ -116,7 +116,7 @@ async def test_what_a_topic_refuses_for_good_is_raised_and_says_who_has_it(
 ) -> None:
     await routes(cluster, client)
     too_large = [errors.MessageTooLarge("1 MiB") for _ in range(2)]
-    cluster.exchanges.refusals["b"] = list(too_large)
+    cluster.exchanges.rejections["b"] = list(too_large)
     with pytest.raises(errors.MessageTooLarge) as caught:
         await client.publish("events", b"v", routing_key="x", message_id="m")
     assert caught.value.outcome is Outcome.UNKNOWN
@@ -132,7 +132,7 @@ async def test_the_time_is_over_and_the_topics_that_have_it_are_told(
     cluster: FakeCluster, client: Client, clock: LoopClock
 ) -> None:
     await routes(cluster, client)
-    cluster.exchanges.refusals["b"] = [errors.NoLeader("an election") for _ in range(100)]
+    cluster.exchanges.rejections["b"] = [errors.NoLeader("an election") for _ in range(100)]
     cluster.script("Publish", None, None, Fault(first=lambda: clock.advance(60)))
     published = await client.publish("events", b"v", routing_key="x", raise_errors=False, timeout_ms=60_000)
     assert [(topic.topic, type(topic.error)) for topic in published.topics] == [
@@ -148,7 +148,7 @@ async def test_a_refusal_does_not_hide_that_an_attempt_before_it_may_have_got_th
     await routes(cluster, client)
 
     def no_leader_from_here_on() -> None:
-        cluster.exchanges.refusals["b"] = [errors.NoLeader("an election") for _ in range(100)]
+        cluster.exchanges.rejections["b"] = [errors.NoLeader("an election") for _ in range(100)]
 
     cluster.script(
         "Publish", Fault(lose_answer=True), Fault(first=no_leader_from_here_on), Fault(first=lambda: clock.advance(60))
@@ -163,10 +163,10 @@ async def test_a_refusal_does_not_hide_that_an_attempt_after_it_may_have_got_thr
     cluster: FakeCluster, client: Client, clock: LoopClock
 ) -> None:
     await routes(cluster, client)
-    cluster.exchanges.refusals["b"] = [errors.NoLeader("an election") for _ in range(2)]
+    cluster.exchanges.rejections["b"] = [errors.NoLeader("an election") for _ in range(2)]
 
     def over() -> None:
-        cluster.exchanges.refusals["b"] = []
+        cluster.exchanges.rejections["b"] = []
         clock.advance(60)
 
     cluster.script("Publish", None, None, Fault(first=over, lose_answer=True))

@@ -68,7 +68,7 @@ class Settled(Partition):
         super().__init__(messages)
         self.retried: list[str] = []
         self.parked: list[str] = []
-        self.refusal: InvalidArgument | None = None
+        self.rejection: InvalidArgument | None = None
         self.is_last_attempt = False
 
     async def to_partition(self, topic: str, partition: int, select: Any, request: Any, **more: object) -> Any:
@@ -77,8 +77,8 @@ class Settled(Partition):
                 self.retried.append(request.error)
                 return queue_pb2.RetryResponse(at_end=[0] if self.is_last_attempt else [])
             case queue_pb2.ParkRequest():
-                if self.refusal is not None:
-                    raise self.refusal
+                if self.rejection is not None:
+                    raise self.rejection
                 self.parked.append(request.reason)
         return await super().to_partition(topic, partition, select, request, **more)
 
@@ -166,16 +166,16 @@ async def test_a_verdict_counts_though_it_was_not_awaited(is_async: bool) -> Non
 
 async def test_a_message_whose_verdict_was_refused_can_get_another() -> None:
     partition = Settled(2)
-    partition.refusal = InvalidArgument("has no capital letters", field="reason")
+    partition.rejection = InvalidArgument("has no capital letters", field="reason")
     async with partition.worker() as worker:
         message = await anext(worker)
         with pytest.raises(InvalidArgument):
             await message.park("No")
         assert not message.is_settled
-        partition.refusal = None
+        partition.rejection = None
         await message.park("no")
 
-        partition.refusal = InvalidArgument("has no capital letters", field="reason")
+        partition.rejection = InvalidArgument("has no capital letters", field="reason")
         async with await anext(worker) as message:
             with pytest.raises(InvalidArgument):
                 await message.park("No")

@@ -17,7 +17,7 @@ LIMIT_MS = 20_000
 """What it takes for ever to notice ends then."""
 
 
-def made_anew(cluster: FakeCluster) -> Fault:
+def recreated(cluster: FakeCluster) -> Fault:
     """In the moment of a call."""
 
     def make() -> None:
@@ -49,7 +49,7 @@ async def test_what_may_have_been_stored_is_gone_with_the_old_topic_and_is_sent_
     cluster.create("t")
     async with client.producer("t", delivery_timeout_ms=LIMIT_MS) as producer:
         await producer.send(b"a")
-        cluster.script("Produce", Fault(lose_answer=True), made_anew(cluster))
+        cluster.script("Produce", Fault(lose_answer=True), recreated(cluster))
         assert (await producer.send(b"b")).offset == 0
     assert cluster.topics["t"][0].values() == [b"b"]
 
@@ -58,7 +58,7 @@ async def test_a_record_for_a_partition_that_is_no_more_is_told_so(cluster: Fake
     cluster.create("t", partitions=2)
     async with client.producer("t", delivery_timeout_ms=LIMIT_MS) as producer:
         await producer.send(b"a", partition=1)
-        cluster.script("Produce", made_anew(cluster))
+        cluster.script("Produce", recreated(cluster))
         for value in (b"under way", b"later"):
             with pytest.raises(errors.UnknownPartition):
                 await producer.send(value, partition=1)

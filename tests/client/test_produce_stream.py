@@ -179,18 +179,18 @@ class Node:
         self.stuck: set[int] = set()
         self.taken: list[tuple[int, bytes]] = []
         """Partition and records, in the order in which they were read."""
-        self._under_way: dict[int, int] = {}
+        self._in_flight: dict[int, int] = {}
         self._results: asyncio.Queue[broker_pb2.ProduceStreamResponse] = asyncio.Queue()
         self._room = asyncio.Event()
 
     async def write(self, message: broker_pb2.ProduceStreamRequest) -> None:
         size = message.ByteSize()
-        while self._under_way and (
-            len(self._under_way) >= IN_FLIGHT_MAX or sum(self._under_way.values()) + size > IN_FLIGHT_BYTES_MAX
+        while self._in_flight and (
+            len(self._in_flight) >= IN_FLIGHT_MAX or sum(self._in_flight.values()) + size > IN_FLIGHT_BYTES_MAX
         ):
             self._room.clear()
             await self._room.wait()
-        self._under_way[message.correlation_id] = size
+        self._in_flight[message.correlation_id] = size
         self.taken.append((message.produce.partition, message.produce.batch.records))
         if message.produce.partition not in self.stuck:
             self.settle(message.correlation_id)
@@ -199,12 +199,12 @@ class Node:
         self._results.put_nowait(
             broker_pb2.ProduceStreamResponse(correlation_id=number, response=broker_pb2.ProduceResponse())
         )
-        del self._under_way[number]
+        del self._in_flight[number]
         self._room.set()
 
     def settle_all(self) -> None:
         self.stuck.clear()
-        for number in list(self._under_way):
+        for number in list(self._in_flight):
             self.settle(number)
 
     async def __aiter__(self) -> AsyncIterator[broker_pb2.ProduceStreamResponse]:
@@ -254,8 +254,8 @@ async def test_what_leaves_for_a_partition_leaves_in_order_and_those_who_went_do
     stream = ProduceStream(lambda: cast("Call", node), never)
     waiting = [begin(stream, 1, size) for size in range(1, 201)]
     await passes()
-    under_way = len(node.taken)
-    assert 1 < under_way <= IN_FLIGHT_MAX // 2
+    in_flight = len(node.taken)
+    assert 1 < in_flight <= IN_FLIGHT_MAX // 2
     for task in waiting[150:]:
         task.cancel()
     await passes()

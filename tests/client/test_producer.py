@@ -584,14 +584,14 @@ async def test_a_cancelled_close_says_what_is_known(cluster: FakeCluster, client
     cluster.script("Produce", Fault(gate=asyncio.Event()))
     producer = client.producer("t", max_in_flight=1)
     await producer.__aenter__()
-    under_way, waiting = await enqueue_batches(producer, 2)
+    in_flight, waiting = await enqueue_batches(producer, 2)
     await cluster.called("Produce", 1)
     closing = asyncio.ensure_future(producer.close())
     await asyncio.sleep(0)
     closing.cancel()
     with pytest.raises(asyncio.CancelledError):
         await closing
-    outcomes = [receipt.exception() for receipt in (under_way, waiting)]
+    outcomes = [receipt.exception() for receipt in (in_flight, waiting)]
     assert [error.outcome for error in outcomes if isinstance(error, RaftmqError)] == [
         Outcome.UNKNOWN,
         Outcome.NOT_APPLIED,

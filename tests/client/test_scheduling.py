@@ -16,7 +16,7 @@ from tests.client.fake_broker import FakeCluster, Fault
 NOW_MS = 4_000_000_000_000
 """By the cluster's clock: a century from here."""
 HOUR_MS = 3_600_000
-PATIENCE_MS = 60_000
+TIMEOUT_MS = 60_000
 LATER = raftmq.NewRecord(b"later", deliver_after_ms=HOUR_MS)
 
 
@@ -24,7 +24,7 @@ async def test_a_delay_is_counted_by_the_clock_of_the_cluster(cluster: FakeClust
     cluster.time_ms = NOW_MS
     (partition,) = cluster.create("t")
     async with raftmq.connect(cluster.addresses) as client:
-        assert 0 <= client.time_ms() - NOW_MS < PATIENCE_MS
+        assert 0 <= client.time_ms() - NOW_MS < TIMEOUT_MS
         await client.send_once("t", [LATER], message_id="id", partition=0)
         async with client.producer("t") as producer:
             cluster.script("Produce", Fault(lose_answer=True))
@@ -32,7 +32,7 @@ async def test_a_delay_is_counted_by_the_clock_of_the_cluster(cluster: FakeClust
             await producer.send_batch([LATER], partition=0)
     stored = [record for batch in partition.batches for record in decode_records(batch.header, batch.records)]
     assert len(stored) == 3, "what was sent again was the same batch"
-    assert all(0 <= record.deliver_at_ms - NOW_MS - HOUR_MS < PATIENCE_MS for record in stored)
+    assert all(0 <= record.deliver_at_ms - NOW_MS - HOUR_MS < TIMEOUT_MS for record in stored)
 
 
 @pytest.mark.parametrize(("after_ms", "at_ms"), [(-1, 0), (1, NOW_MS), (2**62, 0)])
@@ -49,7 +49,7 @@ async def test_a_delay_that_means_nothing_is_refused(
 def test_where_no_node_tells_the_time_it_is_that_of_this_machine() -> None:
     clock = ClusterClock()
     clock.synchronize(0, elapsed_ms())
-    assert abs(clock.time_ms() - time.time() * 1000) < PATIENCE_MS
+    assert abs(clock.time_ms() - time.time() * 1000) < TIMEOUT_MS
 
 
 def test_time_is_never_told_earlier_than_it_is() -> None:
@@ -65,4 +65,4 @@ async def test_without_an_event_loop_the_cluster_tells_the_time_as_well(cluster:
         with raftmq.blocking.connect(cluster.addresses) as client:
             return client.time_ms()
 
-    assert 0 <= await asyncio.to_thread(ask) - NOW_MS < PATIENCE_MS
+    assert 0 <= await asyncio.to_thread(ask) - NOW_MS < TIMEOUT_MS

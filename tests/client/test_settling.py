@@ -38,7 +38,7 @@ from tests.support.client.settling import Holder, ScriptedRouter
 REFUSED = grpc_status.to_message(LeaseExpired("somebody else may have the message"))
 
 
-def refusal() -> queue_pb2.AckResponse:
+def rejection() -> queue_pb2.AckResponse:
     return queue_pb2.AckResponse(failures=[queue_pb2.VerdictFailure(position=0, error=REFUSED)])
 
 
@@ -61,14 +61,14 @@ async def test_an_extended_lease_lasts_as_long_as_the_broker_says() -> None:
 
 async def test_a_late_verdict_is_surely_not_applied() -> None:
     with pytest.raises(LeaseExpired) as caught:
-        await ack(NoLeader("nobody leads"), refusal())
+        await ack(NoLeader("nobody leads"), rejection())
     assert caught.value.outcome is Outcome.NOT_APPLIED
 
 
 async def test_nobody_knows_of_a_verdict_that_is_late_only_when_it_is_repeated() -> None:
     """The first attempt may have counted, and its lease been forgotten since."""
     with pytest.raises(LeaseExpired) as caught:
-        await ack(Unavailable("the connection broke", outcome=Outcome.UNKNOWN), refusal())
+        await ack(Unavailable("the connection broke", outcome=Outcome.UNKNOWN), rejection())
     assert caught.value.outcome is Outcome.UNKNOWN
 
 

@@ -125,12 +125,12 @@ class TestConsumer:
 
     async def test_refused_offsets_abort(self, cluster: FakeCluster, client: Client, ledger: Ledger) -> None:
         (bills,) = cluster.create("bills")
-        ledger.refusal = errors.StaleMember("others read it")
+        ledger.rejection = errors.StaleMember("others read it")
         async with consumer(ledger, Told()) as orders:
             with pytest.raises(errors.StaleMember, match="others"):
                 async with client.transaction(BILLING, orders) as transaction:
                     await transaction.send("bills", (await anext(orders)).value)
-            ledger.refusal = None
+            ledger.rejection = None
             assert (await anext(orders)).offset == 0
         assert cluster.transactions.values(bills) == []
 

@@ -52,7 +52,7 @@ EXCHANGE, SPARE = "events", "spare"
 GROUP = "billing"
 """A consumer group that has committed an offset, and has no members."""
 SHORT = Duration(seconds=1)
-PATIENCE_S = 90
+TIMEOUT_S = 90
 """Longer than anything here takes, on however busy a machine."""
 
 # What is too large must be refused by the node, not by the client.
@@ -93,13 +93,13 @@ class Node:
         self.broker = broker_pb2_grpc.BrokerStub(self.clients)
         self.operators = cluster_pb2_grpc.ClusterStub(self.clients)
         # Once somebody has got an id the node asks for no more by itself, or has asked before all that follows here.
-        self.broker.InitProducer(broker_pb2.InitProducerRequest(), timeout=PATIENCE_S)
+        self.broker.InitProducer(broker_pb2.InitProducerRequest(), timeout=TIMEOUT_S)
         admin = admin_pb2_grpc.AdminStub(self.clients)
         for topic in (TOPIC, CANARY):
-            admin.CreateTopic(admin_pb2.CreateTopicRequest(name=topic, partitions=3), timeout=PATIENCE_S)
+            admin.CreateTopic(admin_pb2.CreateTopicRequest(name=topic, partitions=3), timeout=TIMEOUT_S)
         # Whatever quotas are set by what is sent here: the tests themselves are not to be held up by them.
         mine = admin_pb2.Quota(client_id="@ipv4:127.0.0.1")
-        admin.SetQuota(admin_pb2.SetQuotaRequest(quota=mine), timeout=PATIENCE_S)
+        admin.SetQuota(admin_pb2.SetQuotaRequest(quota=mine), timeout=TIMEOUT_S)
         exchanges = exchanges_pb2_grpc.ExchangesStub(self.clients)
         for declared in (
             exchanges_pb2.DeclareExchangeRequest(name=SPARE, kind=exchanges_pb2.EXCHANGE_KIND_HEADERS),
@@ -107,12 +107,12 @@ class Node:
                 name=EXCHANGE, kind=exchanges_pb2.EXCHANGE_KIND_TOPIC, alternate_exchange=SPARE
             ),
         ):
-            exchanges.DeclareExchange(declared, timeout=PATIENCE_S)
+            exchanges.DeclareExchange(declared, timeout=TIMEOUT_S)
         bound = exchanges_pb2.Binding(topic=TOPIC, routing_key="a.#")
-        exchanges.Bind(exchanges_pb2.BindRequest(exchange=EXCHANGE, binding=bound), timeout=PATIENCE_S)
+        exchanges.Bind(exchanges_pb2.BindRequest(exchange=EXCHANGE, binding=bound), timeout=TIMEOUT_S)
         offset = groups_pb2.OffsetToCommit(topic=TOPIC, offset=0)
         groups = groups_pb2_grpc.GroupsStub(self.clients)
-        groups.CommitOffsets(groups_pb2.CommitOffsetsRequest(group=GROUP, offsets=[offset]), timeout=PATIENCE_S)
+        groups.CommitOffsets(groups_pb2.CommitOffsetsRequest(group=GROUP, offsets=[offset]), timeout=TIMEOUT_S)
         self.canary()
         self.cluster_id = self.metadata().header.cluster_id
 
@@ -120,7 +120,7 @@ class Node:
         """One more connection to the port for clients."""
         return grpc.insecure_channel(f"127.0.0.1:{self.client_port}", options=CHANNEL_OPTIONS)
 
-    def call(self, method: str, messages: Sequence[bytes], timeout: float = PATIENCE_S, **options: Any) -> Said:
+    def call(self, method: str, messages: Sequence[bytes], timeout: float = TIMEOUT_S, **options: Any) -> Said:
         """Send `messages` to a method as its client would, and read until it ends."""
         described = METHODS.get(method)
         streams = described is not None and described.client_streaming
@@ -151,12 +151,12 @@ class Node:
     # -- what must not change --------------------------------------------------------------------------------------
 
     def metadata(self) -> broker_pb2.GetMetadataResponse:
-        return self.broker.GetMetadata(broker_pb2.GetMetadataRequest(), timeout=PATIENCE_S)
+        return self.broker.GetMetadata(broker_pb2.GetMetadataRequest(), timeout=TIMEOUT_S)
 
     def state(self) -> list[tuple[object, ...]]:
         """Everything that is replicated, but for the canary's records: term, ends and chain hash of every log, the
         controller's among them."""
-        answer = self.operators.ListReplicas(cluster_pb2.ListReplicasRequest(), timeout=PATIENCE_S)
+        answer = self.operators.ListReplicas(cluster_pb2.ListReplicasRequest(), timeout=TIMEOUT_S)
         return [
             (
                 replica.group_id,
@@ -174,9 +174,9 @@ class Node:
         """The next request is served: a record goes in, and comes out."""
         batch = make_batch([types_pb2.Record(value=b"canary")])
         request = broker_pb2.ProduceRequest(topic=CANARY, partition=0, batch=batch)
-        receipt = self.broker.Produce(request, timeout=PATIENCE_S).receipt
+        receipt = self.broker.Produce(request, timeout=TIMEOUT_S).receipt
         fetch = broker_pb2.FetchRequest(topic=CANARY, partition=0, offset=receipt.base_offset)
-        fetched = self.broker.Fetch(fetch, timeout=PATIENCE_S)
+        fetched = self.broker.Fetch(fetch, timeout=TIMEOUT_S)
         assert fetched.batches[0].records == batch.records
 
     def memory_mib(self) -> int:

@@ -22,7 +22,7 @@ from raftmq.protocols.amqp.envelopes import write_properties
 from raftmq.protocols.amqp.fields import table
 from raftmq.testing.history import launcher
 from tests.integration.clusters import end, free_ports
-from tests.protocols.amqp.client import connected, dialled, refusal
+from tests.protocols.amqp.client import connected, dialled, rejection
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
 
@@ -86,7 +86,7 @@ async def test_it_is_refused_with_its_code(node: LocalCluster, what: str) -> Non
     data, code = REFUSED[what]
     async with connected(node) as client:
         client.writer.write(data)
-        refused = await refusal(client.delivery())
+        refused = await rejection(client.delivery())
         assert (refused.code, refused.connection) == (code, code >= 500)
 
 
@@ -101,7 +101,7 @@ async def test_a_stranger_gets_no_room_and_no_channel(node: LocalCluster) -> Non
     for data, code in ((b"\1\0\0\0\1\0\0", 501), (method("channel.open"), 505), (method("connection.open", 0), 503)):
         async with dialled(node.config.nodes[0].amqp_port) as client:
             client.writer.write(methods.PROTOCOL + data)
-            assert (await refusal(client.delivery())).code == code
+            assert (await rejection(client.delivery())).code == code
 
 
 async def test_a_client_that_sends_no_heartbeats_is_hung_up_on(node: LocalCluster) -> None:
@@ -117,7 +117,7 @@ async def test_messages_that_never_end_take_no_more_than_their_share(node: Local
         for channel in range(2, 20):
             client.writer.write(method("channel.open", channel) + method("basic.publish", channel, key=b"q"))
             client.writer.write(methods.frame(2, channel, struct.pack(">HHQH", 60, 0, 16_000_000, 0)))
-        assert (await refusal(client.delivery())).code == 506
+        assert (await rejection(client.delivery())).code == 506
 
 
 async def test_publishers_are_blocked_while_the_queues_in_memory_are_full(node: LocalCluster) -> None:

@@ -17,7 +17,7 @@ from raftmq.errors import DeadlineExceeded, InvalidArgument, MessageTooLarge, Ou
 from raftmq.node.net.interceptor import CallCounts, CallInterceptor, CallLimits
 from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
 from raftmq.v1 import broker_pb2, types_pb2
-from tests.hostile.node import METHODS, PATIENCE_S, TOPIC, Node
+from tests.hostile.node import METHODS, TIMEOUT_S, TOPIC, Node
 from tests.statuses import error_of
 
 KINDS = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
@@ -83,7 +83,7 @@ def test_streams_that_say_nothing_more_hold_nobody_up(node: Node) -> None:
 
     def forever(first: bytes) -> Iterator[bytes]:
         yield first
-        ends.wait(PATIENCE_S)
+        ends.wait(TIMEOUT_S)
 
     subscription = broker_pb2.Subscription(topic=TOPIC, partition=0, offset=0)
     firsts = {
@@ -94,7 +94,7 @@ def test_streams_that_say_nothing_more_hold_nobody_up(node: Node) -> None:
     with node.connection() as channel:
         with node.unchanged():
             calls = [
-                channel.stream_stream(method)(forever(first), timeout=PATIENCE_S)
+                channel.stream_stream(method)(forever(first), timeout=TIMEOUT_S)
                 for method, first in firsts.items()
                 for _ in range(50)
             ]
@@ -109,7 +109,7 @@ def test_a_subscriber_that_reads_nothing_costs_no_more_than_its_window(node: Nod
     record = types_pb2.Record(value=bytes(900 * 1024))
     for _ in range(36):
         produce = broker_pb2.ProduceRequest(topic="canary", partition=1, records=[record])
-        node.broker.Produce(produce, timeout=PATIENCE_S)
+        node.broker.Produce(produce, timeout=TIMEOUT_S)
     subscription = broker_pb2.Subscription(topic="canary", partition=1, offset=0)
     request = broker_pb2.SubscribeRequest(subscription=subscription, records=2**63, bytes=2**30).SerializeToString()
     before = node.memory_mib()
@@ -117,12 +117,10 @@ def test_a_subscriber_that_reads_nothing_costs_no_more_than_its_window(node: Nod
 
     def requests() -> Iterator[bytes]:
         yield request
-        ends.wait(PATIENCE_S)
+        ends.wait(TIMEOUT_S)
 
     with node.connection() as channel:
-        calls = [
-            channel.stream_stream("/raftmq.v1.Broker/Subscribe")(requests(), timeout=PATIENCE_S) for _ in range(10)
-        ]
+        calls = [channel.stream_stream("/raftmq.v1.Broker/Subscribe")(requests(), timeout=TIMEOUT_S) for _ in range(10)]
         assert all(next(iter(call)) for call in calls)
         node.canary()
         assert node.memory_mib() - before < 10 * 8
@@ -176,11 +174,11 @@ async def test_a_call_too_many_is_told_when_to_come_back(kind: str) -> None:
     async with listening(kind, CallLimits(1024, calls=1), hold) as (channel, interceptor):
         held = channel.stream_stream("/x.Y/M")()
         await held.write(b"")
-        await until(lambda: interceptor.under_way == 1)
+        await until(lambda: interceptor.in_flight == 1)
         error = await refused(channel.stream_stream("/x.Y/M")(iter([b""])))
         assert (type(error), error.outcome, error.retry_after_ms > 0) == (Overloaded, Outcome.NOT_APPLIED, True)
         held.cancel()
-        await until(lambda: interceptor.under_way == 0)
+        await until(lambda: interceptor.in_flight == 0)
 
 
 @pytest.mark.parametrize("kind", ["unary_unary", "unary_stream"])
@@ -188,7 +186,7 @@ async def test_a_request_that_does_not_come_is_waited_for_so_long_only(kind: str
     async with listening(kind, CallLimits(1024, arrival_s=0.01), hold) as (channel, interceptor):
         error = await refused(channel.stream_stream("/x.Y/M")())
         assert (type(error), error.outcome) == (DeadlineExceeded, Outcome.NOT_APPLIED)
-        assert interceptor.under_way == 0
+        assert interceptor.in_flight == 0
 
 
 @pytest.mark.parametrize("kind", ["unary_unary", "unary_stream"])

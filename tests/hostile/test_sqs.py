@@ -85,9 +85,9 @@ async def test_junk_in_any_parameter_is_the_senders_fault(node: LocalCluster) ->
                 try:
                     await sqs.post(operation, json.dumps(request).encode())
                     never_good.discard(operation)
-                except Refused as refusal:
-                    if refusal.status >= 500 or len(refusal.text) > 500:
-                        wrong.append((operation, request, refusal))
+                except Refused as error:
+                    if error.status >= 500 or len(error.text) > 500:
+                        wrong.append((operation, request, error))
     assert (wrong, never_good) == ([], {"AddPermission", "RemovePermission", "CancelMessageMoveTask"})
 
 
@@ -151,8 +151,8 @@ async def test_unfinished_bodies_keep_only_large_requests_out_and_only_while_the
         async def outcome() -> str:
             try:
                 await sqs.post("ListQueues", large)
-            except Refused as refusal:
-                return refusal.name
+            except Refused as error:
+                return error.name
             return ""
 
         async def passes() -> bool:

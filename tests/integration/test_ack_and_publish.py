@@ -26,7 +26,7 @@ pytestmark = pytest.mark.integration
 
 TOPIC = "steps"
 GROUP = "doublers"
-PATIENCE_MS = 60_000
+TIMEOUT_MS = 60_000
 LEASE_MS = 600_000
 """Longer than any machine takes for what is done under it."""
 MESSAGES = 60
@@ -55,7 +55,7 @@ def is_result(message: QueueMessage | raftmq.ConsumedRecord) -> bool:
 
 
 async def taken(worker: QueueWorker) -> QueueMessage:
-    message = await worker.get(PATIENCE_MS)
+    message = await worker.get(TIMEOUT_MS)
     assert message is not None
     return message
 
@@ -148,7 +148,7 @@ async def test_a_program_without_an_event_loop(client: Client, cluster: LocalClu
 
     def work() -> None:
         with raftmq.blocking.connect(cluster.bootstrap) as blocking, blocking.queue(TOPIC, GROUP) as worker:
-            first, second = (worker.get(PATIENCE_MS) for _ in range(2))
+            first, second = (worker.get(TIMEOUT_MS) for _ in range(2))
             assert first is not None
             assert second is not None
             assert first.ack_and_publish([raftmq.NewRecord(b"one")]).base_offset == 2

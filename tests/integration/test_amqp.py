@@ -13,7 +13,7 @@ import raftmq
 from raftmq.cli.supervisor import LocalCluster
 from raftmq.client.temporary_queues import TemporaryQueue
 from raftmq.common.ids import NodeId
-from tests.protocols.amqp.client import Closed, connected, dialled, refusal, until
+from tests.protocols.amqp.client import Closed, connected, dialled, rejection, until
 
 pytestmark = pytest.mark.integration
 
@@ -56,7 +56,7 @@ async def test_any_topic_is_a_queue_and_any_exchange_an_exchange(cluster: LocalC
             await rabbit.publish("", b"%d" % number, exchange="shop")
         assert (await rabbit.declare("orders")).message_count == 6
         assert await client.queues.list_groups("orders") == (), "to look is not to consume"
-        assert "x-message-ttl" in (await refusal(rabbit.declare("orders", x_message_ttl=5))).text
+        assert "x-message-ttl" in (await rejection(rabbit.declare("orders", x_message_ttl=5))).text
         await rabbit.consume("orders")
         taken = [await rabbit.delivery() for _ in range(6)]
         assert sorted(one.body for one in taken) == [b"%d" % number for number in range(6)]
@@ -99,7 +99,7 @@ async def test_replies_find_their_caller_through_any_node(cluster: LocalCluster)
     async with connected(cluster, 1) as caller, connected(cluster, 2) as server:
         await server.declare("rpc", lasts=False, exclusive=True)
         await server.consume("rpc", no_ack=True)
-        assert (await refusal(caller.publish("rpc", b"?", reply_to="amq.rabbitmq.reply-to"))).code == 406
+        assert (await rejection(caller.publish("rpc", b"?", reply_to="amq.rabbitmq.reply-to"))).code == 406
         await caller.consume("amq.rabbitmq.reply-to", no_ack=True)
         own = (await caller.declare(lasts=False, exclusive=True)).queue
         await caller.consume(own, no_ack=True)
@@ -108,9 +108,9 @@ async def test_replies_find_their_caller_through_any_node(cluster: LocalCluster)
             address = (await server.delivery()).properties.reply_to
             await server.publish(address, b"!")
             assert (await caller.delivery()).body == b"!"
-        assert (await refusal(server.consume(own))).code == 405
+        assert (await rejection(server.consume(own))).code == 405
         await caller.close()
-        assert (await refusal(server.count(own))).code == 404
+        assert (await rejection(server.count(own))).code == 404
 
 
 async def test_what_deletes_itself_does_so_when_its_last_user_at_any_node_has_gone(cluster: LocalCluster) -> None:
@@ -122,7 +122,7 @@ async def test_what_deletes_itself_does_so_when_its_last_user_at_any_node_has_go
         await maker.call(Basic.Cancel(tags[0]))
         assert await maker.count("listener") == 0
         await user.call(Basic.Cancel(tags[1]))
-        assert (await refusal(maker.count("listener"))).code == 404
+        assert (await rejection(maker.count("listener"))).code == 404
 
         async def is_gone() -> bool:
             try:
@@ -180,10 +180,10 @@ async def test_a_message_that_cannot_be_stored_is_not_lost_in_silence(cluster: L
     async with connected(cluster, confirms=False) as rabbit, raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("small", partitions=1, max_batch_bytes=2_048)
         rabbit.begin_publish("small", bytes(5_000))
-        refused = await refusal(rabbit.delivery())
+        refused = await rejection(rabbit.delivery())
         assert (refused.code, "larger than what queue 'small' takes" in refused.text) == (406, True)
         rabbit.begin_publish("k", b"", exchange="missing")
-        assert (await refusal(rabbit.delivery())).code == 404
+        assert (await rejection(rabbit.delivery())).code == 404
 
 
 async def test_a_program_that_ends_without_a_word_has_published_all(cluster: LocalCluster) -> None:
@@ -213,7 +213,7 @@ async def test_a_quota_slows_a_publisher_down(cluster: LocalCluster, whose: str)
 
 async def test_other_virtual_hosts_are_refused_clearly(cluster: LocalCluster) -> None:
     async with dialled(cluster.config.nodes[0].amqp_port) as client:
-        refused = await refusal(client.open("guest", "guest", vhost="shop"))
+        refused = await rejection(client.open("guest", "guest", vhost="shop"))
         assert (refused.code, "the virtual host '/' alone" in refused.text) == (530, True)
 
 
@@ -255,7 +255,7 @@ async def test_a_node_that_stops_hands_its_consumers_messages_back(cluster: Loca
         await leaving.consume("work")
         await leaving.delivery()
         stopping = asyncio.ensure_future(cluster.stop(NodeId(2)))
-        assert (await refusal(leaving.delivery())).code == 320
+        assert (await rejection(leaving.delivery())).code == 320
         await stopping
         got = await staying.get("work")
         assert (got.body, got.method.redelivered) == (b"begun", True)
@@ -303,4 +303,4 @@ async def test_a_node_that_hangs_loses_its_names_and_its_leases_and_says_so_when
         finally:
             cluster.resume(NodeId(2))
         stalled.send(Basic.Ack(held[0].tag))
-        assert "came too late" in (await refusal(stalled.delivery())).text
+        assert "came too late" in (await rejection(stalled.delivery())).text

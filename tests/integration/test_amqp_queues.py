@@ -13,7 +13,7 @@ import pytest
 from pamqp.commands import Basic, Channel, Exchange, Queue, Tx
 
 from raftmq.cli.supervisor import LocalCluster
-from tests.protocols.amqp.client import Client, connected, refusal, until
+from tests.protocols.amqp.client import Client, connected, rejection, until
 
 pytestmark = pytest.mark.integration
 
@@ -182,11 +182,11 @@ async def test_an_exclusive_consumer_keeps_out_those_of_all_nodes(place: Place) 
     client, queue = place.client, await place.queue()
     tag = await client.consume(queue, exclusive=True)
     async with connected(place.cluster, 3) as other:
-        assert (await refusal(other.consume(queue))).code == 403
-        assert "in use" in (await refusal(other.call(Queue.Delete(queue=queue, if_unused=True)))).text
+        assert (await rejection(other.consume(queue))).code == 403
+        assert "in use" in (await rejection(other.call(Queue.Delete(queue=queue, if_unused=True)))).text
         await client.call(Basic.Cancel(tag))
         await other.consume(queue)
-        assert (await refusal(client.consume(queue, exclusive=True))).code == 403
+        assert (await rejection(client.consume(queue, exclusive=True))).code == 403
 
 
 async def test_consumers_hear_that_their_queue_was_purged_of_nothing_of_theirs_and_deleted(place: Place) -> None:
@@ -198,7 +198,7 @@ async def test_consumers_hear_that_their_queue_was_purged_of_nothing_of_theirs_a
         assert (await other.call(Queue.Purge(queue=queue))).message_count == 2
         await other.call(Queue.Delete(queue=queue))
     assert (await client.expect(Basic.Cancel)).consumer_tag == tag
-    assert (await refusal(client.count(queue))).code == 404
+    assert (await rejection(client.count(queue))).code == 404
 
 
 async def test_a_queue_that_nobody_uses_ends(place: Place) -> None:

@@ -36,7 +36,7 @@ from raftmq.client import AccessKey
 from raftmq.common.ids import NodeId
 from raftmq.common.tls.authority import Authority
 from raftmq.config import load
-from raftmq.config.certificates import Folder, make
+from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.core.records.wire import varint
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.broker.dispatch.methods import full_name, services
@@ -58,7 +58,7 @@ pytestmark = pytest.mark.integration
 
 HIDDEN = "merger-with-acme"
 """A topic, which is also a queue of SQS; a group that reads it, and an exchange that leads to it."""
-STRANGER, NOBODY, ADMIN = "", "nobody", "admin"
+OUTSIDER, NOBODY, ADMIN = "", "nobody", "admin"
 PASSWORD = "correct horse battery"
 LONG = 2**20
 MEMORY_MIB = 400
@@ -70,8 +70,8 @@ nodes: [{{id: 1, client_port: {}, peer_port: {}, http_port: {}, kafka_port: {}, 
 {}
 """
 KINDS = {
-    "certificates": ("tls:", (STRANGER,)),
-    "users": ("tls: {client_certificates: false}\npermissions: {administrators: [admin]}", (STRANGER, NOBODY)),
+    "certificates": ("tls:", (OUTSIDER,)),
+    "users": ("tls: {client_certificates: false}\npermissions: {administrators: [admin]}", (OUTSIDER, NOBODY)),
 }
 """How a cluster is closed, and who may do nothing there."""
 JSON = {"Content-Type": "application/json"}
@@ -265,7 +265,7 @@ async def test_whoever_may_not_gets_nothing_at_any_port(tmp_path: Path, kind: st
     file.write_text(CONFIG.format(*free_ports(6), closed_by))
     config = load(file)
     assert config.tls is not None
-    make(Folder(config, config.tls))
+    make(CertificateDirectory(config, config.tls))
     authority = Authority.load(tmp_path / "certs" / "ca.pem", tmp_path / "certs" / "ca.key")
     write_client(tmp_path / "certs" / f"{NOBODY}.pem", authority, NOBODY)
     ports = config.node(NodeId(1)).entry.ports

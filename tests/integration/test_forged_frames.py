@@ -28,7 +28,7 @@ from tests.server.observe.asking import page
 pytestmark = [pytest.mark.integration, pytest.mark.new_nodes]
 
 ONE = NodeId(1)
-STRANGER = peer_pb2.ReplicaId(node=9, store=9_000)
+OUTSIDER = peer_pb2.ReplicaId(node=9, store=9_000)
 
 
 async def metric(cluster: LocalCluster, node: NodeId, name: str) -> str:
@@ -93,14 +93,14 @@ async def test_forged_and_repeated_frames_change_nothing(cluster: LocalCluster) 
         replicas = await load.client.cluster.list_replicas(ONE)
         frames = [
             peer_pb2.Frame(messages=[message]).SerializeToString()
-            for source in (two, STRANGER)
+            for source in (two, OUTSIDER)
             for replica in replicas
             for message in forged(source, me, replica)
         ]
-        beyond = peer_pb2.RaftMessage(group=replicas[0].group_id, source=STRANGER, target=me, term=replicas[0].term + 1)
+        beyond = peer_pb2.RaftMessage(group=replicas[0].group_id, source=OUTSIDER, target=me, term=replicas[0].term + 1)
         beyond.request_vote.last_index, beyond.request_vote.transfer = 2**40, True
         frames.append(peer_pb2.Frame(messages=[beyond]).SerializeToString())
-        for source in (STRANGER, two, two):  # the second time it is what was recorded, on another connection
+        for source in (OUTSIDER, two, two):  # the second time it is what was recorded, on another connection
             await send(cluster, cluster_id, source, frames)
         await load.more()
         assert await _highest_term(load.client) < 1_000

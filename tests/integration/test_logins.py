@@ -241,8 +241,8 @@ def test_kafkas_clients_sign_in_with_the_same_password(home: Home, mechanism: st
     finally:
         consumer.close()
     wrong: list[KafkaError] = []
-    stranger = AdminClient(settings | {"sasl.password": "wrong", "error_cb": wrong.append})
-    stranger.poll(10)
+    outsider = AdminClient(settings | {"sasl.password": "wrong", "error_cb": wrong.append})
+    outsider.poll(10)
     assert KafkaError._AUTHENTICATION in {error.code() for error in wrong}
 
 
@@ -258,10 +258,10 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
         admin = await stack.enter_async_context(raftmq.connect(home.addresses[0], tls=home.admin))
         await admin.users.add("rabbit", PASSWORD)
         await admin.admin.add_rules(rules)
-        stranger, user, other = [
+        outsider, user, other = [
             await stack.enter_async_context(amqp.dialled(port, one)) for one in (trusted, trusted, certified)
         ]
-        assert (await amqp.refusal(stranger.open("guest", "guest"))).code == 403
+        assert (await amqp.rejection(outsider.open("guest", "guest"))).code == 403
         await user.open("rabbit", PASSWORD)
         await other.open("", "", "EXTERNAL")
         await other.declare("theirs")
@@ -275,14 +275,14 @@ async def test_rabbitmqs_clients_sign_in_with_the_same_password_and_may_do_what_
             user.declare("mine.trick", x_dead_letter_exchange="", x_dead_letter_routing_key="theirs"),
             user.declare("mine.trick", x_dead_letter_exchange=""),
         ):  # fmt: skip
-            assert (await amqp.refusal(call)).code in (403, 404)
+            assert (await amqp.rejection(call)).code in (403, 404)
         assert (await other.count("theirs"), await other.count("mine.work")) == (0, 1)
         await user.consume("mine.work")
         await user.delivery()
         await admin.admin.remove_rules(rules[1:])
-        assert (await amqp.refusal(user.delivery())).code in (403, 404)
+        assert (await amqp.rejection(user.delivery())).code in (403, 404)
         await admin.users.delete("rabbit")
-        assert "the user was deleted" in (await amqp.refusal(user.delivery())).text
+        assert "the user was deleted" in (await amqp.rejection(user.delivery())).text
     lines = map(json.loads, (home.config.nodes[0].data / "audit.jsonl").read_text().splitlines())
     noted = {(line["method"], line["resources"][0], line["outcome"]) for line in lines if line["caller"] == "rabbit"}
     assert {
@@ -304,7 +304,7 @@ async def test_amazons_clients_sign_by_access_keys_and_may_do_what_the_rules_say
         admin = await stack.enter_async_context(raftmq.connect(home.addresses[0], tls=home.admin))
         await admin.admin.add_rules(rules)
         second, own = await admin.users.add_key("amazon"), await admin.users.add_key("admin")
-        user, later, boss, wrong, stranger = (
+        user, later, boss, wrong, outsider = (
             stack.enter_context(Amazon(port, key, roots))
             for key in (
                 (key_id, secret), (second.key_id, second.secret), (own.key_id, own.secret), (key_id, second.secret),
@@ -323,7 +323,7 @@ async def test_amazons_clients_sign_by_access_keys_and_may_do_what_the_rules_say
         assert await user.bodies("ours-work") == ["signed", "pre signed"]
         assert (await user.list_topics())["Topics"] == [{"TopicArn": ours}]
         for call, code in [
-            (wrong.list_queues(), "SignatureDoesNotMatch"), (stranger.list_topics(), "InvalidClientTokenId"),
+            (wrong.list_queues(), "SignatureDoesNotMatch"), (outsider.list_topics(), "InvalidClientTokenId"),
             (user.send_message(QueueUrl="ours-work", MessageBody="x"), "AccessDenied"),
             (user.publish(TopicArn=theirs, Message="x"), "NotFound"), (user.topic("new"), "AuthorizationError"),
             (user.unsubscribe(SubscriptionArn=subscription), "AuthorizationError"),

@@ -286,8 +286,8 @@ async def test_a_node_that_waits_for_the_others_says_for_whom(tmp_path: Path, cl
             "data": tmp_path / "fresh" / "n1",
         }
     )
-    away = cluster.config.node(NodeId(2)).entry.model_copy(update={"peer_port": free_ports(1)[0]})
-    lonely = LocalCluster(ClusterConfig(cluster="lonely", nodes=(fresh, away)))
+    down = cluster.config.node(NodeId(2)).entry.model_copy(update={"peer_port": free_ports(1)[0]})
+    lonely = LocalCluster(ClusterConfig(cluster="lonely", nodes=(fresh, down)))
     await lonely.start(NodeId(1))
     try:
 

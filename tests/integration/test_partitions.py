@@ -26,11 +26,11 @@ async def test_two_nodes_down_produce_is_refused_and_nothing_is_lost(cluster: Lo
         for node in cluster.nodes:
             if node != survivor:
                 await cluster.kill(node)
-        refusals = [await _refused(cluster, survivor) for _ in range(3)]
-        for refusal in refusals:
-            assert refusal.reason in {"NOT_ENOUGH_REPLICAS", "NO_LEADER", "LEADERSHIP_LOST", "DEADLINE_EXCEEDED"}
+        rejections = [await _refused(cluster, survivor) for _ in range(3)]
+        for error in rejections:
+            assert error.reason in {"NOT_ENOUGH_REPLICAS", "NO_LEADER", "LEADERSHIP_LOST", "DEADLINE_EXCEEDED"}
         # Once the survivor knows that it is alone, nothing is taken in any more, and it says so.
-        assert refusals[-1].outcome is Outcome.NOT_APPLIED, refusals
+        assert rejections[-1].outcome is Outcome.NOT_APPLIED, rejections
         await cluster.start_all()
         await cluster.wait_ready()
         await until(load.can_produce)

@@ -140,7 +140,7 @@ async def _ending(channel: aio.Channel, method: str) -> RaftmqError | None:
     return None
 
 
-def _is_refusal(error: RaftmqError | None) -> bool:
+def _is_rejection(error: RaftmqError | None) -> bool:
     return isinstance(error, PermissionDenied) or (error is not None and " may see" in error.message)
 
 
@@ -167,13 +167,15 @@ async def test_every_method_asks_for_what_it_needs(closed: Closed) -> None:
     async def wrong(method: str) -> list[str]:
         needs = NEEDS[method]
         found = []
-        if _is_refusal(error := await _error(channels["everything"], method)):
+        if _is_rejection(error := await _error(channels["everything"], method)):
             found.append(f"{method} refuses who may do everything: {error}")
         missing = {*_missing(needs or ()), *([STREAMS[method]] if method in STREAMS else [])}
-        if missing and not _is_refusal(error := await _error(channels["stranger"], method)):
+        if missing and not _is_rejection(error := await _error(channels["stranger"], method)):
             found.append(f"{method} answers a stranger: {error}")
         errors = {operation: await _error(channels[WITHOUT[operation]], method) for operation in missing}
-        return found + [f"{method} needs no {one}: {error}" for one, error in errors.items() if not _is_refusal(error)]
+        return found + [
+            f"{method} needs no {one}: {error}" for one, error in errors.items() if not _is_rejection(error)
+        ]
 
     found = await asyncio.gather(*(wrong(method) for method in METHODS))
     await asyncio.gather(*(channel.close() for channel in channels.values()))

@@ -16,7 +16,7 @@ from tests.integration.workload import until
 pytestmark = pytest.mark.integration
 
 TOPIC = "sale"
-PATIENCE_MS = 60_000
+TIMEOUT_MS = 60_000
 
 
 async def _send(
@@ -26,7 +26,7 @@ async def _send(
     record = types_pb2.Record(value=b"x" * 100, priority=priority)
     request = broker_pb2.ProduceRequest(topic=topic, partition=0, message_id=name, records=[record] * records)
     node = client._router.metadata.channels()[0]
-    answer: broker_pb2.ProduceResponse = await node.call(node.broker.Produce, request, timeout_ms=PATIENCE_MS)
+    answer: broker_pb2.ProduceResponse = await node.call(node.broker.Produce, request, timeout_ms=TIMEOUT_MS)
     return answer.receipt
 
 
@@ -188,7 +188,7 @@ async def _alter(client: raftmq.Client, topic: str = TOPIC, **settings: Any) -> 
 
     async def known() -> bool:
         nodes = client._router.metadata.channels()
-        answers = [await node.call(node.broker.GetMetadata, request, timeout_ms=PATIENCE_MS) for node in nodes]
+        answers = [await node.call(node.broker.GetMetadata, request, timeout_ms=TIMEOUT_MS) for node in nodes]
         return len(nodes) == 3 and all(answer.topics[0].version >= newest for answer in answers)
 
     await until(known)

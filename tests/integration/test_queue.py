@@ -24,14 +24,14 @@ from raftmq.errors import LeaseExpired, UnknownQueueGroup
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, queue_pb2, queue_pb2_grpc, types_pb2
 from tests.integration.workload import until
 from tests.support.integration.exchanges import example
-from tests.support.integration.thin_client import refusal
+from tests.support.integration.thin_client import rejection
 
 pytestmark = pytest.mark.integration
 
 TOPIC = "orders"
 TIDIED = "tidied"
 """Of one group: what others have yet to be given is not removed."""
-PATIENCE_MS = 60_000
+TIMEOUT_MS = 60_000
 ROUNDS = 30
 
 
@@ -70,7 +70,7 @@ async def test_workers_share_all_partitions_and_nothing_is_handed_out_twice(clie
 async def test_messages_survive_the_death_of_their_leader(client: Client, cluster: LocalCluster) -> None:
     values = await fill(client, 30)
     async with client.queue(TOPIC, "billing", prefetch=30) as worker:
-        held = [await worker.get(PATIENCE_MS) for _ in values]
+        held = [await worker.get(TIMEOUT_MS) for _ in values]
         messages = [message for message in held if message is not None]
         assert {message.value for message in messages} == values
         for message in messages[:10]:
@@ -85,7 +85,7 @@ async def test_messages_survive_the_death_of_their_leader(client: Client, cluste
         done = {message.value for message in messages[:20]}
         again: list[QueueMessage] = []
         while len(again) < 10:
-            back = await worker.get(PATIENCE_MS)
+            back = await worker.get(TIMEOUT_MS)
             assert back is not None
             again.append(back)
             await back.ack()
@@ -120,10 +120,10 @@ async def test_any_node_serves_a_thin_client_that_names_no_partition(client: Cli
 async def test_a_message_whose_lease_is_over_comes_again_and_its_late_ack_fails(client: Client) -> None:
     await fill(client, 1)
     async with client.queue(TOPIC, "slow", lease_ms=200, prefetch=1) as first:
-        late = await first.get(PATIENCE_MS)
+        late = await first.get(TIMEOUT_MS)
         assert late is not None
         async with client.queue(TOPIC, "slow") as second:
-            message = await second.get(PATIENCE_MS)
+            message = await second.get(TIMEOUT_MS)
             assert message is not None
             assert (message.attempt > late.attempt, message.failures > 0) == (True, True)
             with pytest.raises(LeaseExpired):
@@ -143,7 +143,7 @@ async def test_workers_that_close_leave_nothing_leased(client: Client) -> None:
         for _ in range(ROUNDS):
             async with client.queue("tail", "billing", lease_ms=600_000) as worker:
                 await producer.send(b"first")
-                message = await worker.get(PATIENCE_MS)
+                message = await worker.get(TIMEOUT_MS)
                 assert message is not None
                 sending = asyncio.create_task(producer.send(b"while it closes"))
                 await message.ack()
@@ -261,7 +261,7 @@ async def test_priorities_schedules_and_seeking(client: Client) -> None:
     taken: list[bytes | None] = []
     async with client.queue(TOPIC, "plans", prefetch=1, partitions=[0]) as worker:
         for _ in range(3):
-            message = await worker.get(PATIENCE_MS)
+            message = await worker.get(TIMEOUT_MS)
             assert message is not None
             async with message:
                 taken.append(message.value)
@@ -270,7 +270,7 @@ async def test_priorities_schedules_and_seeking(client: Client) -> None:
     assert later.offset is not None
     assert (await client.queues.seek(TOPIC, "plans", later.offset, partitions=[0])) == {0: later.offset}
     async with client.queue(TOPIC, "plans", partitions=[0]) as worker:
-        message = await worker.get(PATIENCE_MS)
+        message = await worker.get(TIMEOUT_MS)
         assert message is not None
         assert (message.value, message.attempt) == (b"later", 1)
         await message.ack()
@@ -284,7 +284,7 @@ async def test_what_is_done_is_removed_and_what_is_parked_outlives_the_log(clien
             await producer.send(value, partition=1)
     async with client.queue(TIDIED, "tidy", partitions=[1]) as worker:
         for verdict in ("park", "ack"):
-            message = await worker.get(PATIENCE_MS)
+            message = await worker.get(TIMEOUT_MS)
             assert message is not None
             await (message.park("poison") if verdict == "park" else message.ack())
 
@@ -296,7 +296,7 @@ async def test_what_is_done_is_removed_and_what_is_parked_outlives_the_log(clien
     assert (letter.offset, letter.value, letter.reason) == (0, b"bad", "poison")
     await client.queues.redrive(TIDIED, "tidy", partition=1, offsets=[0])
     async with client.queue(TIDIED, "tidy", partitions=[1]) as worker:
-        message = await worker.get(PATIENCE_MS)
+        message = await worker.get(TIMEOUT_MS)
         assert message is not None
         assert message.value == b"bad"
         await message.ack()
@@ -315,7 +315,7 @@ async def test_dead_letters_are_copied_to_a_topic(client: Client, cluster: Local
     async def park_all(group: str) -> None:
         async with client.queue(TOPIC, group) as worker:
             for _ in range(2):
-                message = await worker.get(PATIENCE_MS)
+                message = await worker.get(TIMEOUT_MS)
                 assert message is not None
                 await message.retry(error="no such customer")
 
@@ -408,7 +408,7 @@ async def test_records_that_no_worker_can_have_stop_nobody(client: Client, clust
     async with client.queue(TOPIC, "brave") as worker:
         taken: set[bytes | None] = set()
         while taken != {b"wild", b"tame"}:
-            message = await worker.get(PATIENCE_MS)
+            message = await worker.get(TIMEOUT_MS)
             assert message is not None
             await message.ack()
             taken.add(message.value)
@@ -442,7 +442,7 @@ async def test_who_waits_is_told_what_was_deleted(client: Client, cluster: Local
         waiting = receive("one", 0)
         await until(group_is_there)
         await until(group_is_deleted)
-        assert (await refusal(waiting))[1] == "UNKNOWN_QUEUE_GROUP"
+        assert (await rejection(waiting))[1] == "UNKNOWN_QUEUE_GROUP"
 
         stream: Any = cast(Any, stub).Work(timeout=80)
         await stream.write(queue_pb2.WorkRequest(subscription=queue_pb2.ReceiveRequest(topic=TOPIC, group="two")))
@@ -455,5 +455,5 @@ async def test_who_waits_is_told_what_was_deleted(client: Client, cluster: Local
         polls = [receive("two", partition) for partition in (0, 1, 2, None)]
         polls += [asyncio.ensure_future(broker.Fetch(fetch, timeout=80)), asyncio.ensure_future(stream.read())]
         await client.admin.delete_topic(TOPIC)
-        told = [(await refusal(poll))[1:] for poll in polls]
+        told = [(await rejection(poll))[1:] for poll in polls]
         assert told == [("UNKNOWN_TOPIC", "NOT_APPLIED")] * len(polls)

@@ -25,7 +25,7 @@ from tests.support.integration.observe import CLOCK, over_all, scrape, total
 from tests.support.integration.queue_rules import (
     GROUP,
     LONG_MS,
-    PATIENCE_MS,
+    TIMEOUT_MS,
     alter,
     ask,
     counts,
@@ -52,7 +52,7 @@ async def ack(client: Client, name: str, tokens: Sequence[bytes], group: str = G
 
 
 async def get(worker: QueueWorker) -> QueueMessage:
-    message = await worker.get(PATIENCE_MS)
+    message = await worker.get(TIMEOUT_MS)
     assert message is not None
     return message
 
@@ -176,7 +176,7 @@ async def a_breaker_opens_and_shows_and_lets_one_try(client: Client, cluster: Lo
     async def listed_as_open() -> int:
         request = monitoring_pb2.ListQueueActivityRequest(name_contains=name)
         answer = await client._router.to_any(
-            lambda node: node.monitoring.ListQueueActivity, request, timeout_ms=PATIENCE_MS, judge=may_retry_read
+            lambda node: node.monitoring.ListQueueActivity, request, timeout_ms=TIMEOUT_MS, judge=may_retry_read
         )
         return sum(queue.open_breakers for queue in answer.queues)
 
@@ -389,7 +389,7 @@ async def who_produces_waits_for_a_group_that_is_too_far_behind(client: Client) 
         """One request, once."""
         request = broker_pb2.ProduceRequest(topic=name, partition=0, records=[types_pb2.Record(value=text)])
         answer: broker_pb2.ProduceResponse = await client._router.to_partition(
-            name, 0, lambda node: node.broker.Produce, request, timeout_ms=PATIENCE_MS
+            name, 0, lambda node: node.broker.Produce, request, timeout_ms=TIMEOUT_MS
         )
         return answer.receipt
 

@@ -25,7 +25,7 @@ from tests.support.integration.observe import over_all, scrape, total
 pytestmark = pytest.mark.integration
 
 TOPIC = "orders"
-PATIENCE_MS = 60_000
+TIMEOUT_MS = 60_000
 KIB, MIB = 1024, 1024 * 1024
 MEMORY_BYTES = 32 * MIB
 """Less than the interpreter and its libraries take."""
@@ -66,13 +66,13 @@ async def headers_choose(client: Client) -> None:
 async def call(client: Client, method: str, request: Any) -> Any:
     """One call, once: what the node says to it is raised."""
     node: NodeChannel = client._router.metadata.channels()[0]
-    return await node.call(getattr(node.broker, method), request, timeout_ms=PATIENCE_MS)
+    return await node.call(getattr(node.broker, method), request, timeout_ms=TIMEOUT_MS)
 
 
 def produce(size: int, topic: str = TOPIC) -> broker_pb2.ProduceRequest:
     """A record of that size, with a minute's patience."""
     request = broker_pb2.ProduceRequest(topic=topic, partition=0, records=[types_pb2.Record(value=bytes(size))])
-    request.timeout.FromMilliseconds(PATIENCE_MS)
+    request.timeout.FromMilliseconds(TIMEOUT_MS)
     return request
 
 
@@ -143,10 +143,10 @@ async def test_a_node_with_little_memory_refuses_early_and_lives_on(small: Local
         # It waits for room in its partition; its bytes are counted as a request, and as a batch.
         waiting = asyncio.create_task(call(client, "Produce", produce(400 * KIB, "full")))
 
-        async def under_way() -> bool:
+        async def in_flight() -> bool:
             return total(await scrape(small, NodeId(1)), "raftmq_memory_calls_bytes") > 800 * KIB
 
-        await until(under_way)
+        await until(in_flight)
         for size in (900 * KIB, 1_500 * KIB):  # too large as a batch besides, and as a request already
             with pytest.raises(MemoryPressure) as refused:
                 await call(client, "Produce", produce(size))
@@ -160,7 +160,7 @@ async def test_a_node_with_little_memory_refuses_early_and_lives_on(small: Local
         assert not waiting.done()
 
         async with client.queue("full", "workers", prefetch=1) as worker:
-            message = await worker.get(PATIENCE_MS)
+            message = await worker.get(TIMEOUT_MS)
             assert message is not None
             await message.ack()
             assert (await waiting).receipt.base_offset == 1

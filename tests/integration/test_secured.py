@@ -59,11 +59,11 @@ async def _page(cluster: LocalCluster, path: str, certificate: Path | None = Non
     return answer
 
 
-async def _refusal(bootstrap: str, tls: Path | raftmq.Tls | None) -> str:
-    with pytest.raises(TlsFailed) as refusal:
+async def _rejection(bootstrap: str, tls: Path | raftmq.Tls | None) -> str:
+    with pytest.raises(TlsFailed) as error:
         async with raftmq.connect(bootstrap, tls=tls):
             pass
-    return refusal.value.message
+    return error.value.message
 
 
 class _Load:
@@ -101,12 +101,12 @@ async def test_a_cluster_with_certificates(tmp_path: Path) -> None:
 
         # Whoever is refused is told why, at once.
         first = cluster.bootstrap.split(",")[0]
-        assert "the node speaks TLS" in await _refusal(first, None)
-        assert "asks for a client certificate" in await _refusal(first, certs / "ca.pem")
-        stranger = write_client(tmp_path / "stranger.pem", Authority.create("other"))
-        assert "the node's certificate is refused" in await _refusal(first, stranger)
-        own = raftmq.Tls(ca=certs / "ca.pem", certificate=stranger)
-        assert "does not accept this client's certificate" in await _refusal(first, own)
+        assert "the node speaks TLS" in await _rejection(first, None)
+        assert "asks for a client certificate" in await _rejection(first, certs / "ca.pem")
+        outsider = write_client(tmp_path / "stranger.pem", Authority.create("other"))
+        assert "the node's certificate is refused" in await _rejection(first, outsider)
+        own = raftmq.Tls(ca=certs / "ca.pem", certificate=outsider)
+        assert "does not accept this client's certificate" in await _rejection(first, own)
 
         # The http port: load balancers need no certificate, names and numbers do.
         assert (await _page(cluster, "/readyz")).endswith("\r\n\r\nok\n")
@@ -137,7 +137,7 @@ async def _replace_the_authority(cluster: LocalCluster, folder: Path) -> None:
         load.is_over = True
         await loading
     (folder / "old.pem").write_bytes(old)
-    assert "refused" in await _refusal(cluster.bootstrap.split(",")[0], folder / "old.pem")
+    assert "refused" in await _rejection(cluster.bootstrap.split(",")[0], folder / "old.pem")
     async with (
         raftmq.connect(cluster.bootstrap, tls=admin) as client,
         client.consumer("orders", start="earliest", until="high_watermark") as consumer,

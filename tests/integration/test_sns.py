@@ -147,7 +147,7 @@ async def test_other_publishers_reach_raw_subscriptions_and_pass_over_no_filter(
         await client.exchanges.bind("shop", topic="log")
         await client.publish("shop", b"by grpc")
         await amazon.subscribed(topic, "socks", FilterPolicy='{"kind": ["sock"]}', **RAW)
-        assert "publish by SNS" in (await amqp.refusal(rabbit.publish("", b"by amqp", exchange="shop"))).text
+        assert "publish by SNS" in (await amqp.rejection(rabbit.publish("", b"by amqp", exchange="shop"))).text
         await client.exchanges.bind("shop", topic="log")  # from now on, no node routes by less than all of this
         with pytest.raises(PreconditionFailed, match="publish by SNS"):
             await client.publish("shop", b"refused")

@@ -13,7 +13,7 @@ from raftmq.cli.supervisor import LocalCluster
 from raftmq.client import AccessRule
 from raftmq.common.tls.authority import Authority
 from raftmq.config import load
-from raftmq.config.certificates import Folder, make
+from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.protocols.sqs.label import label_of
 from tests.common.tls.files import write_client
 from tests.integration.clusters import end, free_ports
@@ -87,7 +87,7 @@ async def test_rights_and_the_audit_log(tmp_path: Path) -> None:
     file.write_text(CONFIG.format(*free_ports(4)))
     config = load(file)
     assert config.tls is not None
-    make(Folder(config, config.tls))
+    make(CertificateDirectory(config, config.tls))
     write_client(certificates / "ann.pem", Authority.load(certificates / "ca.pem", certificates / "ca.key"), "ann")
     cluster = LocalCluster(config, config_file=file)
     try:

@@ -15,7 +15,7 @@ from raftmq.common.ids import NodeId
 from raftmq.core.records.batch import decode_records, make_batch, partition_for_key
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
 from tests.integration.workload import until
-from tests.support.integration.thin_client import refusal
+from tests.support.integration.thin_client import rejection
 
 pytestmark = pytest.mark.integration
 
@@ -91,7 +91,7 @@ async def test_a_retry_through_another_node_gets_the_original_offset(
     assert [answer.receipt.duplicate for answer in answers] == [False, True, True]
     gap = make_batch([record(b"z")], producer_id=producer.producer_id, first_sequence=9)
     request = broker_pb2.ProduceRequest(topic=TOPIC, partition=2, batch=gap)
-    told = await refusal(brokers[NodeId(1)].Produce(request))
+    told = await rejection(brokers[NodeId(1)].Produce(request))
     assert told == ("FAILED_PRECONDITION", "OUT_OF_ORDER_SEQUENCE", "NOT_APPLIED")
 
 
@@ -111,18 +111,18 @@ async def test_what_is_wrong_is_told_and_the_next_call_is_served(
 ) -> None:
     broker = brokers[NodeId(2)]
     beyond = broker_pb2.FetchRequest(topic=TOPIC, partition=0, offset=99)
-    assert (await refusal(broker.Fetch(beyond)))[:2] == ("OUT_OF_RANGE", "OFFSET_OUT_OF_RANGE")
+    assert (await rejection(broker.Fetch(beyond)))[:2] == ("OUT_OF_RANGE", "OFFSET_OUT_OF_RANGE")
     unknown = broker_pb2.ProduceRequest(topic="nowhere", partition=0, records=[record(b"x")])
-    assert (await refusal(broker.Produce(unknown)))[:2] == ("NOT_FOUND", "UNKNOWN_TOPIC")
+    assert (await rejection(broker.Produce(unknown)))[:2] == ("NOT_FOUND", "UNKNOWN_TOPIC")
     corrupt = make_batch([record(b"x")])
     corrupt.header.crc32c ^= 1
     request = broker_pb2.ProduceRequest(topic=TOPIC, partition=0, batch=corrupt)
-    told = await refusal(broker.Produce(request))
+    told = await rejection(broker.Produce(request))
     assert told == ("INVALID_ARGUMENT", "CORRUPT_BATCH", "NOT_APPLIED")
     leader = (await broker.GetMetadata(broker_pb2.GetMetadataRequest(topics=[TOPIC]))).topics[0].partitions[0]
     follower = brokers[NodeId(next(n for n in (1, 2, 3) if n != leader.leader_node_id))]
     stubborn = broker_pb2.ProduceRequest(topic=TOPIC, partition=0, records=[record(b"x")], no_forward=True)
-    told = await refusal(follower.Produce(stubborn))
+    told = await rejection(follower.Produce(stubborn))
     assert told == ("FAILED_PRECONDITION", "NOT_LEADER", "NOT_APPLIED")
     fine = await broker.Produce(broker_pb2.ProduceRequest(topic=TOPIC, partition=0, records=[record(b"x")]))
     assert fine.receipt.base_offset == 0

@@ -47,23 +47,23 @@ async def expect_contents(client: Client) -> None:
 async def test_a_truncated_metadata_log_survives_a_restart_and_both_kinds_of_backup(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:
-    away, live, offline = NodeId(3), tmp_path / "live", tmp_path / "offline"
+    down, live, offline = NodeId(3), tmp_path / "live", tmp_path / "offline"
     async with raftmq.connect(cluster.bootstrap) as client:
         await client.admin.create_topic("orders", partitions=1)
         await client.send_once("orders", [raftmq.NewRecord(b"paid")], message_id="1")
-        await cluster.kill(away)
+        await cluster.kill(down)
         await client.exchanges.declare("events", "direct")
         for key in KEYS:
             await client.exchanges.bind("events", topic="orders", routing_key=key)
         await truncate(client)
         assert (await command("backup", str(live), "--bootstrap", cluster.bootstrap))[0] == 0
-    await cluster.start(away)
+    await cluster.start(down)
     await cluster.wait_ready()
-    await cluster.kill(away)
-    data = str(cluster.config.node(away).data_directory)
+    await cluster.kill(down)
+    data = str(cluster.config.node(down).data_directory)
     assert (await command("verify", data))[0] == 0
     assert (await command("backup", str(offline), "--data", data))[0] == 0
-    await cluster.start(away)
+    await cluster.start(down)
     for directory in (live, offline):
         backup = open_backup(directory)
         assert backup.manifest.has_metadata_snapshot

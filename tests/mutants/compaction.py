@@ -8,8 +8,8 @@ from typing import Any
 from raftmq.node.controller import reconciler
 from raftmq.node.replica import clock_checkpoints
 from raftmq.node.replica.compaction import policy
-from raftmq.node.replica.compaction.cleaner import Folding
-from raftmq.node.replica.compaction.segment import FoldOrder
+from raftmq.node.replica.compaction.cleaner import CompactionState
+from raftmq.node.replica.compaction.segment import CompactionStep
 from raftmq.node.replica.hidden_offsets import HiddenOffsets
 from raftmq.node.replica.leader.depth import ConsumedPositions
 from raftmq.node.replica.log import LogEnd
@@ -23,15 +23,15 @@ READING = "tests/node/replica/test_compacted_reading.py"
 @mutant(AREA)
 def deletions_go_at_once(patch: Patch) -> None:
     """A deletion goes with the next compaction, however long its topic keeps them"""
-    patch.setattr(policy, "old_deletions", lambda fold, *times: fold.before)
+    patch.setattr(policy, "old_deletions", lambda target, *times: target.before)
 
 
 @mutant(AREA)
 def aborted_records_replace(patch: Patch) -> None:
     """Records of a transaction that was aborted are taken for the newest of their keys"""
 
-    @instead(patch, Folding, "_moving")
-    def moving(order: Any, *rest: Any) -> FoldOrder:
+    @instead(patch, CompactionState, "_moving")
+    def moving(order: Any, *rest: Any) -> CompactionStep:
         return replace(order(*rest), aborted=())
 
 

@@ -26,10 +26,10 @@ REBALANCING = "tests/client/test_rebalancing.py"
 @mutant(AREA, GROUPS_MACHINE, "test_only_the_present_owner_of_a_partition_commits")
 def zombie_commits_count(patch: Patch) -> None:
     """Whoever commits is not asked whether it is a member that owns the partition."""
-    refusal = ConsumerGroup._refusal
+    error = ConsumerGroup._rejection
     patch.setattr(ConsumerGroup, "expect_committer", lambda self, member_id: None)
     patch.setattr(
-        ConsumerGroup, "_refusal", lambda self, member_id, *what, rewind: refusal(self, "", *what, rewind=rewind)
+        ConsumerGroup, "_rejection", lambda self, member_id, *what, rewind: error(self, "", *what, rewind=rewind)
     )
 
 

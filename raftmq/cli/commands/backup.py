@@ -19,10 +19,10 @@ from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.runtime import JsonOption, Target, client_command
 
 if TYPE_CHECKING:
-    from raftmq.node.backup.contents import Checked, Verdict
+    from raftmq.node.backup.contents import BackupCheck, PartitionCheck
     from raftmq.node.backup.files import Manifest, MissingPartition
     from raftmq.node.backup.outcomes import Outcomes
-    from raftmq.node.backup.taking import Progress
+    from raftmq.node.backup.taking import BackupProgress
 
 COLUMNS = ("#group", "topic", "#partition", "offsets", "#bytes", "state")
 
@@ -55,22 +55,22 @@ async def backup(
         from raftmq.node.backup.contents import open_backup
         from raftmq.node.backup.offline import opened
         from raftmq.node.backup.outcomes import Outcomes, resolve
-        from raftmq.node.backup.taking import Taking
+        from raftmq.node.backup.taking import BackupJob
 
         began = time.monotonic()
 
-        def progress(progress: Progress) -> None:
+        def progress(progress: BackupProgress) -> None:
             status.update(_progress(progress, time.monotonic() - began))
 
         if data is not None:
             with opened(data) as disk:
-                taking = Taking(disk, directory, _now_ms, progress)
+                taking = BackupJob(disk, directory, _now_ms, progress)
                 manifest = await taking.run(str(data), disk.cluster_id)
             outcomes = resolve(open_backup(directory))
         else:
             async with target.client() as client:
                 described = await client.cluster.describe()
-                taking = Taking(client.backups, directory, _now_ms, progress)
+                taking = BackupJob(client.backups, directory, _now_ms, progress)
                 manifest = await taking.run(described.name, described.cluster_id)
             outcomes = Outcomes()
     if as_json:
@@ -154,7 +154,7 @@ def verify(directory: Path, *, as_json: bool) -> None:
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _show(verdict: Verdict, outcomes: Outcomes, directory: Path) -> None:
+def _show(verdict: BackupCheck, outcomes: Outcomes, directory: Path) -> None:
     rows = [
         (
             result.held.partition.group, escape(result.held.topic.name), result.held.partition.partition,
@@ -215,7 +215,7 @@ def _summary(manifest: Manifest, directory: Path, data: Path | None) -> str:
     return f"backed up {partitions} of {topics} ({output.size(manifest.size)}) to {directory}: {content}"
 
 
-def _progress(progress: Progress, seconds: float) -> str:
+def _progress(progress: BackupProgress, seconds: float) -> str:
     if progress.states < progress.partitions:
         waiting = f"; {escape(progress.waiting_for)} cannot be read now" if progress.waiting_for else ""
         return f"states of {progress.states:,} of {progress.partitions:,} partitions{waiting}"
@@ -223,7 +223,7 @@ def _progress(progress: Progress, seconds: float) -> str:
     return f"{progress.done:,} of {progress.partitions:,} partitions, {output.size(progress.bytes)} ({rate}/s)"
 
 
-def _partition(checked: Checked) -> dict[str, object]:
+def _partition(checked: PartitionCheck) -> dict[str, object]:
     return {
         "group": checked.held.partition.group,
         "topic": checked.held.topic.name,

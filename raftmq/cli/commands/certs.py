@@ -16,7 +16,7 @@ from raftmq.cli.runtime import DEFAULT_CONFIG, ConfigOption, JsonOption, edge
 from raftmq.common.tls.authority import AUTHORITY_DAYS, CERTIFICATE_DAYS, Authority
 from raftmq.common.tls.certificates import Certificate, parse
 from raftmq.common.tls.pem import CertificateError, blocks, read
-from raftmq.config.certificates import Folder, make, write
+from raftmq.config.certificates import CertificateDirectory, make, write
 
 app = typer.Typer(help="Certificates for TLS: make, renew and look at them.", no_args_is_help=True)
 
@@ -33,7 +33,7 @@ def signing() -> Iterator[None]:
         raise CommandError(str(error), hint=hint, code=ExitCode.USAGE) from None
 
 
-def _authority(folder: Folder) -> Authority:
+def _authority(folder: CertificateDirectory) -> Authority:
     with signing():
         return folder.authority()
 
@@ -46,7 +46,7 @@ def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_C
 
     The nodes use them once 'tls:' stands in the configuration file.
     """
-    folder = Folder.of(config)
+    folder = CertificateDirectory.of(config)
     with signing():
         written = make(folder, days)
     for file in written:
@@ -71,7 +71,7 @@ def create(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_C
 def renew(days: DaysOption = CERTIFICATE_DAYS, config: ConfigOption = DEFAULT_CONFIG) -> None:
     """New certificates for all nodes and for the administrator, by the newest authority. Running nodes take new files
     into use within seconds, once they are copied to their hosts."""
-    folder = Folder.of(config)
+    folder = CertificateDirectory.of(config)
     for file in folder.issue(_authority(folder), days=days, replace=True):
         output.notice(f"wrote {_shown(file)}")
 
@@ -91,7 +91,7 @@ def client(
         raise typer.BadParameter(
             f"'{name}' is no name for a file: letters, digits, '.', '_', '@', '-'", param_hint="NAME"
         )
-    folder = Folder.of(config)
+    folder = CertificateDirectory.of(config)
     output.notice(f"wrote {_shown(folder.issue_client(_authority(folder), name, days, out))}")
 
 
@@ -109,7 +109,7 @@ def authority(
     raftmq certs renew                   # nodes and the administrator get certificates of the new one; then all clients
     raftmq certs authority --drop-old    # the old one is trusted no more
     """
-    folder = Folder.of(config)
+    folder = CertificateDirectory.of(config)
     newest = _authority(folder)
     if drop_old:
         write(folder.tls.ca, newest.certificate)
@@ -128,7 +128,7 @@ def authority(
 @edge()
 def list_certificates(as_json: JsonOption = False, config: ConfigOption = DEFAULT_CONFIG) -> None:
     """The certificates beside the cluster's authority, and until when they are valid. Exit code 1 if one is not."""
-    folder = Folder.of(config)
+    folder = CertificateDirectory.of(config)
     found = list(_found(folder.tls.ca.parent))
     rows = [
         (

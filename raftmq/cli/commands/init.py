@@ -14,7 +14,7 @@ from raftmq.cli.commands import certs
 from raftmq.cli.exits import CommandError, ExitCode
 from raftmq.cli.runtime import DEFAULT_CONFIG, edge
 from raftmq.config import ClusterConfig, ConfigError, parse
-from raftmq.config.certificates import Folder, make
+from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.config.template import FIRST_PORT, KAFKA_PORTS_FROM, Layout, render
 
 CLUSTER = "local"
@@ -75,7 +75,7 @@ def init(
         made = write(file, layout, replace=force)
         if tls:
             with certs.signing():
-                make(Folder.of(file))
+                make(CertificateDirectory.of(file))
         _say_what_is_next(file, layout, made)
 
 

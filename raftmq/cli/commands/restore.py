@@ -21,8 +21,8 @@ from raftmq.config import ClusterConfig, load
 
 if TYPE_CHECKING:
     from raftmq.node.backup.contents import Backup
-    from raftmq.node.backup.planning import Plan
-    from raftmq.node.backup.restoring import Restored
+    from raftmq.node.backup.planning import RestorePlan
+    from raftmq.node.backup.restoring import RestoredNode
 
 
 @edge()
@@ -69,7 +69,7 @@ def restore(
         opened = open_backup(backup)
         used_id = restore_id or new_restore_id()
         plan = plan_restore(opened, cluster, used_id)
-        done: list[Restored] = []
+        done: list[RestoredNode] = []
         for node_id in nodes:
             written = 0
 
@@ -101,7 +101,7 @@ def _nodes(cluster: ClusterConfig, node: int | None) -> list[NodeId]:
     return [NodeId(entry.id) for entry in cluster.nodes]
 
 
-def _show(backup: Backup, done: list[Restored]) -> None:
+def _show(backup: Backup, done: list[RestoredNode]) -> None:
     for node in done:
         output.console.print(
             f"node {node.node}: {output.plural(node.partitions, 'partition')}, {output.size(node.bytes)}, "
@@ -132,7 +132,7 @@ def _retained(backup: Backup) -> Iterator[str]:
         )
 
 
-def _show_other_nodes(cluster: ClusterConfig, restore_id: str, done: list[Restored], path: Path) -> None:
+def _show_other_nodes(cluster: ClusterConfig, restore_id: str, done: list[RestoredNode], path: Path) -> None:
     """Print the command that restores the other nodes, for the hosts of these nodes."""
     others = sorted({entry.id for entry in cluster.nodes} - {restored.node for restored in done})
     if others:
@@ -143,7 +143,7 @@ def _show_other_nodes(cluster: ClusterConfig, restore_id: str, done: list[Restor
         )
 
 
-def _document(backup: Backup, plan: Plan, restore_id: str, done: list[Restored]) -> dict[str, object]:
+def _document(backup: Backup, plan: RestorePlan, restore_id: str, done: list[RestoredNode]) -> dict[str, object]:
     return {
         "restore_id": restore_id,
         "backup_id": backup.manifest.backup_id,

@@ -4,7 +4,7 @@
      "method": "Broker.Produce", "resources": ["topic orders"], "outcome": "PERMISSION_DENIED"}
 
 The node that the client talks to writes it, in a thread of its own: no call waits for the disk. JSON escapes line ends,
-so that no name from a request can forge a line. A caller gets at most `REFUSALS_PER_S` lines a second for refusals; the
+so that no name from a request can forge a line. A caller gets at most `DENIALS_PER_S` lines a second for refusals; the
 next line says how many were left out. Files of `FILE_BYTES` are replaced in turn.
 """
 
@@ -33,7 +33,7 @@ def files() -> list[str]:
     return [FILE, *(f"{FILE}.{number}" for number in range(1, FILES))]
 
 
-REFUSALS_PER_S = 10
+DENIALS_PER_S = 10
 """For each caller; all callers without a name are one."""
 CALLERS_MAX = 1_000
 """Refused in the same second; further ones count as one."""
@@ -76,7 +76,7 @@ class AuditLog:
         self._may_write = may_write
         self._now = now
         self._second = 0
-        self._refusals: dict[str, int] = {}
+        self._denials: dict[str, int] = {}
         """In this second, by caller."""
         self._left_out = 0
         self._lines: queue.Queue[logging.LogRecord] = queue.Queue(LINES_MAX)
@@ -93,10 +93,10 @@ class AuditLog:
         second = int(self._now().timestamp())
         if second != self._second:
             self._second = second
-            self._refusals.clear()
-        name = str(event.caller) if len(self._refusals) < CALLERS_MAX else ""
-        self._refusals[name] = count = self._refusals.get(name, 0) + 1
-        if count > REFUSALS_PER_S:
+            self._denials.clear()
+        name = str(event.caller) if len(self._denials) < CALLERS_MAX else ""
+        self._denials[name] = count = self._denials.get(name, 0) + 1
+        if count > DENIALS_PER_S:
             self._left_out += 1
         else:
             self._write(event)

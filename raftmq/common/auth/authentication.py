@@ -64,7 +64,7 @@ InvalidArgument."""
 
 
 @dataclass(slots=True)
-class _Known:
+class _CachedLogin:
     caller: Caller
     expires_s: float
     session: Session | None
@@ -95,7 +95,7 @@ class Authenticator:
         self.note_failure: Callable[[str, str], None] = lambda name, address: None
         """Called with the name for which a wrong password was given, and where it came from, for the audit log. The
         server sets it."""
-        self._known: OrderedDict[str, _Known] = OrderedDict()
+        self._known: OrderedDict[str, _CachedLogin] = OrderedDict()
         self._wrong: OrderedDict[str, int] = OrderedDict()
         """Passwords that were refused, with the version of their user. The same one again is no guess: a browser or a
         job that goes on sending an old one must not lock out everybody at its address."""
@@ -152,7 +152,7 @@ class Authenticator:
                 raise Unauthenticated("'authorization' begins with 'Bearer' or 'Basic'")
         if not caller.name:
             raise Unauthenticated("the token names no user that this cluster can have")
-        self._known[self._name_of(authorization)] = _Known(caller, expires_s, session, users)
+        self._known[self._name_of(authorization)] = _CachedLogin(caller, expires_s, session, users)
         if len(self._known) > REMEMBERED:
             self._known.popitem(last=False)
         return caller

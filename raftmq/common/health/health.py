@@ -179,23 +179,23 @@ def _fatal(snapshot: Snapshot) -> Iterator[str]:
 def _leaderless_controller(snapshot: Snapshot) -> str:
     """Say whether the controller can elect a leader: an election takes a second or two, and needs a quorum."""
     voters = [node.info.node_id for node in snapshot.cluster.nodes if node.controller_voter]
-    away = [node for node in voters if node in snapshot.away]
-    if voters and 2 * (len(voters) - len(away)) <= len(voters):
+    down = [node for node in voters if node in snapshot.away]
+    if voters and 2 * (len(voters) - len(down)) <= len(voters):
         return (
-            f"no quorum: {name_nodes(away)} of the {len(voters)} that elect the controller ({numbers(voters, ', ')}) "
-            f"{'is' if len(away) == 1 else 'are'} away, and nothing can be changed until enough of them run. "
+            f"no quorum: {name_nodes(down)} of the {len(voters)} that elect the controller ({numbers(voters, ', ')}) "
+            f"{'is' if len(down) == 1 else 'are'} away, and nothing can be changed until enough of them run. "
             "If their disks are lost for good, 'raftmq cluster recover' shows how to go on without them"
         )
     return "the controller has no leader: an election is under way"
 
 
 def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
-    cluster, away = snapshot.cluster, snapshot.away
-    if away:
-        yield Finding(f"{name_nodes(away)} away", away[0], is_urgent=True)
+    cluster, down = snapshot.cluster, snapshot.away
+    if down:
+        yield Finding(f"{name_nodes(down)} away", down[0], is_urgent=True)
     yield from (Finding(text, is_urgent=True) for text in _links(snapshot))
     for node, why in snapshot.silent.items():
-        if node not in away:
+        if node not in down:
             yield Finding(f"node {node} runs and does not answer" + (f": {why}" if why else ""), node, is_urgent=True)
     yield from _outside(snapshot)
     yield from _expiring(snapshot)

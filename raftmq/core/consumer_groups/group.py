@@ -287,16 +287,16 @@ class ConsumerGroup:
             raise StaleMember(f"{epoch} is no epoch of group {self.name} yet", field="member_epoch")
         results: list[RaftmqError | None] = []
         for key, position in change.offsets:
-            refusal = self._refusal(member_id, epoch, key)
-            if refusal is None:
+            error = self._rejection(member_id, epoch, key)
+            if error is None:
                 committed = self.offsets.get(key)
                 known = self.pending.of(producer_id).get(key) or (None if committed is None else committed.position)
-                refusal = self._objection(key, known, position, rewind=change.rewind or self.classic is not None)
-            if refusal is None and producer_id:
+                error = self._objection(key, known, position, rewind=change.rewind or self.classic is not None)
+            if error is None and producer_id:
                 self.pending.put(producer_id, key, position)
-            elif refusal is None:
+            elif error is None:
                 self._count(key, position, log_tick, wall_ms)
-            results.append(refusal)
+            results.append(error)
         return results
 
     def _count(self, key: TopicPartition, position: Position, log_tick: int, wall_ms: int) -> None:
@@ -339,7 +339,7 @@ class ConsumerGroup:
                 field="offsets",
             )
 
-    def _refusal(self, member_id: str, epoch: int, key: TopicPartition) -> RaftmqError | None:
+    def _rejection(self, member_id: str, epoch: int, key: TopicPartition) -> RaftmqError | None:
         """Why the member may commit nothing of this partition, if so."""
         if self.classic is not None:
             if epoch != self.classic.generation:

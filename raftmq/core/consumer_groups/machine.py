@@ -178,8 +178,8 @@ class GroupsMachine(StateMachine):
             self._expect_turn(name, change)
             group = self._group(name, change)
             result = self._decide(group, change, entry)
-        except RaftmqError as refusal:
-            return refusal
+        except RaftmqError as error:
+            return error
         self.groups[name] = group
         if not isinstance(change, commands.Commit | commands.SetOffsets) or group.is_new:
             self._dirty.add(name)
@@ -322,7 +322,7 @@ class GroupsMachine(StateMachine):
 
     def _commit(self, group: ConsumerGroup, change: commands.Commit, entry: LogEntry) -> Result:
         results = group.commit(change, entry.log_tick, entry.wall_ms)
-        committed = [key for (key, _), refusal in zip(change.offsets, results, strict=True) if refusal is None]
+        committed = [key for (key, _), error in zip(change.offsets, results, strict=True) if error is None]
         if not change.producer_id:
             self._dirty_offsets.update((group.name, key) for key in committed)
         elif committed:

@@ -37,14 +37,14 @@ class Route:
     topics: tuple[str, ...]
     """Each once, in the order in which they are reached. None: unroutable."""
     steps: tuple[Step, ...]
-    refusal: str = ""
+    rejection: str = ""
     """Why only SNS's publishers may take this route, which has no `topics` then: a binding on it asks for a filter or
     an envelope. To pass over these, or over the binding, would be a silent error. Empty: anybody may."""
 
     def unless_refused(self) -> Route:
         """Raises PreconditionFailed."""
-        if self.refusal:
-            raise PreconditionFailed(self.refusal, field="exchange")
+        if self.rejection:
+            raise PreconditionFailed(self.rejection, field="exchange")
         return self
 
 
@@ -83,8 +83,8 @@ class Router:
                     reached[further] = None
                     turns.append(further)
         if any(binding.label.startswith(SNS) for step in steps for binding in step.bindings):
-            refusal = f"exchange {exchange} leads to a subscription with a filter or an envelope: publish by SNS"
-            return Route((), tuple(steps), refusal)
+            error = f"exchange {exchange} leads to a subscription with a filter or an envelope: publish by SNS"
+            return Route((), tuple(steps), error)
         return Route(tuple(topics), tuple(steps))
 
     def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> Step:

@@ -42,7 +42,7 @@ LEADERS_LEAST = 0.5
 
 
 @frozen
-class Measured:
+class Measurements:
     """What the nodes have measured. What no node has measured counts as 0, a disk as an average one."""
 
     size: Mapping[GroupId, int]
@@ -83,7 +83,7 @@ def movable(partition: PartitionRecord, in_sync: Collection[NodeId]) -> tuple[Re
 
 
 def plan_balance(
-    image: MetadataImage, measured: Measured, in_sync: Mapping[GroupId, Collection[NodeId]]
+    image: MetadataImage, measured: Measurements, in_sync: Mapping[GroupId, Collection[NodeId]]
 ) -> BalancePlan:
     """Plan the moves that balance the cluster. The plan is empty if the cluster is balanced.
 
@@ -99,11 +99,13 @@ def plan_balance(
 class _Draft:
     """Where the replicas are to be."""
 
-    def __init__(self, image: MetadataImage, measured: Measured, in_sync: Mapping[GroupId, Collection[NodeId]]) -> None:
+    def __init__(
+        self, image: MetadataImage, measured: Measurements, in_sync: Mapping[GroupId, Collection[NodeId]]
+    ) -> None:
         nodes = {number: node for number, node in sorted(image.nodes.items()) if not (node.fenced or node.leaving)}
         self.disks = {number: node.id for number, node in nodes.items()}
         self._racks = {number: (node.rack, 0 if node.rack else number) for number, node in nodes.items()}
-        self._takers = [number for number in nodes if number not in measured.short]
+        self._target_nodes = [number for number in nodes if number not in measured.short]
         self._size = measured.size
         self.before: dict[GroupId, PartitionRecord] = {}
         """The partitions with a replica that may be moved."""
@@ -159,7 +161,7 @@ class _Draft:
         pairs = [
             (self._count[target], -self._count[source], target, source)
             for source in sources
-            for target in self._takers
+            for target in self._target_nodes
             if in_racks[self._racks[target]] <= in_racks[self._racks[source]] - 2 and self._has_room(target, size)
         ]
         if not pairs:
@@ -235,7 +237,7 @@ class _Draft:
         pairs = [
             (burden[target] - burden[source], source, target)
             for source in self._held
-            for target in self._takers
+            for target in self._target_nodes
             if burden[target] < burden[source]
         ]
         return [(source, target) for _, source, target in sorted(pairs)]
@@ -292,7 +294,7 @@ class _Draft:
         return sum(count * count for count in Counter(self._racks[node] for node in nodes).values())
 
 
-def _preferences(draft: _Draft, measured: Measured) -> dict[GroupId, Assignment]:
+def _preferences(draft: _Draft, measured: Measurements) -> dict[GroupId, Assignment]:
     """Choose preferred leaders. Each change makes the sum of the squares of the nodes' burdens smaller."""
     traffic = {group: measured.traffic.get(group, 0) for group in [*draft.after, *(group for group, _ in draft.led)]}
     usual = max(TRAFFIC_LEAST, sum(traffic.values()) / max(1, len(traffic)))

@@ -200,9 +200,9 @@ def hold(
     if not version or image.cluster_version == NEW_CLUSTER:
         return None
     held_by = tuple(node for node in sorted(image.nodes) if not windows[node])
-    away = tuple(number for number, node in sorted(image.nodes.items()) if node.fenced)
-    if held_by or away:
-        return Hold(version, None, held_by, away)
+    down = tuple(number for number, node in sorted(image.nodes.items()) if node.fenced)
+    if held_by or down:
+        return Hold(version, None, held_by, down)
     left_ms = max(windows.values()) - elapsed_ms
     return Hold(version, left_ms) if left_ms > 0 else None
 

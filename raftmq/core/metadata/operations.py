@@ -110,10 +110,10 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
         raise AlreadyExists(f"node {node} is drained already", field="node_id")
     _refuse_last(image, node)
     held = _held(image, lambda replica: replica.node == node)
-    takers = _takers(image, node)
+    target_nodes = _target_nodes(image, node)
     for topic, partition in held:
         _healthy(topic, partition, node, in_sync, "node_id")
-        if not _can_move(partition, takers):
+        if not _can_move(partition, target_nodes):
             raise PreconditionFailed(
                 f"partition {partition.partition} of {topic.name} has replicas on nodes {_nodes(partition)}, and no "
                 f"other node is live and stays: its {topic.replicas} replicas need another node first",
@@ -244,11 +244,11 @@ def next_moves(image: MetadataImage, operation: OperationRecord) -> list[Event]:
 def moves_to_begin(image: MetadataImage, operation: OperationRecord) -> Iterator[MoveBegun]:
     """The moves that an operation on a node has yet to begin. Each choice of a target counts the moves before it. A
     partition that no live node can take is skipped, so it does not delay the others."""
-    is_repair, takers = operation.kind is OperationKind.REPAIR_NODE, _takers(image, operation.node)
-    nodes = [Candidate(node.id, node.rack, node.id.node not in takers) for node in image.nodes.values()]
+    is_repair, target_nodes = operation.kind is OperationKind.REPAIR_NODE, _target_nodes(image, operation.node)
+    nodes = [Candidate(node.id, node.rack, node.id.node not in target_nodes) for node in image.nodes.values()]
     held: dict[NodeId, Load] = {}
     for _, partition in left(image, operation):
-        if partition.move is not None or not (is_repair or _can_move(partition, takers)):
+        if partition.move is not None or not (is_repair or _can_move(partition, target_nodes)):
             continue
         if is_repair:
             known = image.nodes.get(operation.node)
@@ -403,14 +403,14 @@ def _is_to_go(image: MetadataImage, operation: OperationRecord, replica: Replica
     return operation.kind is OperationKind.DRAIN_NODE or known is None or replica != known.id
 
 
-def _takers(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
+def _target_nodes(image: MetadataImage, leaving: NodeId) -> frozenset[NodeId]:
     """Nodes that may receive the replicas of the node `leaving`."""
     return frozenset(number for number, known in image.nodes.items() if not (known.fenced or known.leaving)) - {leaving}
 
 
-def _can_move(partition: PartitionRecord, takers: frozenset[NodeId]) -> bool:
+def _can_move(partition: PartitionRecord, target_nodes: frozenset[NodeId]) -> bool:
     """Whether ``substitute`` would find a node. Cheaper: a node may hold thousands of replicas that none can take."""
-    return not takers <= {replica.node for replica in partition.replicas}
+    return not target_nodes <= {replica.node for replica in partition.replicas}
 
 
 def _refuse_busy(image: MetadataImage, node: NodeId) -> None:

@@ -266,7 +266,7 @@ another node can take over its vote."""
 
 
 @frozen
-class Plan:
+class MembershipPlan:
     """``target``: the next Raft configuration; None: no change now. ``waits``: what a change is waiting for; empty: no
     change is waiting."""
 
@@ -280,17 +280,17 @@ def plan_voters(
     caught_up: Collection[ReplicaId],
     match_index: Mapping[ReplicaId, LogIndex],
     silent: Collection[ReplicaId] = (),
-) -> Plan:
+) -> MembershipPlan:
     """Plan the next change of the controller group's configuration. `membership`: the present configuration, which is
     committed. `match_index`: the last log index that each member has durably. `silent`: members that do not respond."""
     registered = frozenset(taken(node.id for node in image.nodes.values()))
     if missing := registered - membership.all:
-        return Plan(Membership(membership.voters, learners=membership.learners | missing))
+        return MembershipPlan(Membership(membership.voters, learners=membership.learners | missing))
     wanted, waits = _voters(image, membership.voters)
     if wanted != membership.voters and not waits:
         late = sorted(wanted - membership.voters - frozenset(caught_up))
         if not late:
-            return Plan(Membership(wanted, learners=membership.learners - wanted))
+            return MembershipPlan(Membership(wanted, learners=membership.learners - wanted))
         waits = f"node {late[0].node} catches up with the metadata"
     # A removed node stays a learner until it has received the log entry that removed it.
     gone = {
@@ -299,8 +299,8 @@ def plan_voters(
         if learner not in image.removed or learner in silent or match_index.get(learner, LogIndex(0)) >= image.version
     }
     if gone:
-        return Plan(Membership(membership.voters, learners=membership.learners - gone), waits)
-    return Plan(None, waits)
+        return MembershipPlan(Membership(membership.voters, learners=membership.learners - gone), waits)
+    return MembershipPlan(None, waits)
 
 
 def _voters(image: MetadataImage, voters: frozenset[ReplicaId]) -> tuple[frozenset[ReplicaId], str]:

@@ -42,7 +42,7 @@ RULES_VERSION = 6
 """The same, where a group is told to go by newer rules (``queues.settings.RULES``)."""
 RESERVE_VERSION = 7
 """The same, where messages are acknowledged in transactions, or offsets have none because of transactions."""
-FOLD_VERSION = 7
+COMPACT_COMMAND_VERSION = 7
 """Of a fold. Leaders may propose it from cluster version ``metadata.features.COMPACTION`` on."""
 SWEEP_VERSION = 8
 """Of what is asked of queue groups, where records are swept, released undelivered, granted in runs or given deadlines
@@ -76,7 +76,7 @@ class WindowCommand:
 
 
 @frozen
-class FoldPoint:
+class CompactionPoint:
     """A fold up to `before`, proposed at `wall_ms` by the log's clock."""
 
     before: Offset
@@ -84,7 +84,7 @@ class FoldPoint:
 
 
 @frozen
-class FoldCommand:
+class CompactCommand:
     """Of the records before `before` no more than the newest of each key is needed from here on, and of those before
     `deletions_before` no deletions. What replicas make of it, and when: ``partition.compaction``."""
 
@@ -93,17 +93,17 @@ class FoldCommand:
     """The entry that holds `before`: those before it may leave the log."""
     deletions_before: Offset = Offset(0)
     """At most `before`."""
-    points: tuple[FoldPoint, ...] = ()
+    points: tuple[CompactionPoint, ...] = ()
     """Ascending."""
 
 
-PartitionCommand = TickCommand | TrimCommand | WindowCommand | FoldCommand | QueueCommand
+PartitionCommand = TickCommand | TrimCommand | WindowCommand | CompactCommand | QueueCommand
 
 
 def version_of(command: PartitionCommand) -> int:
     """The one version in which `command` may be proposed, once the cluster version allows it."""
-    if isinstance(command, FoldCommand):
-        return FOLD_VERSION
+    if isinstance(command, CompactCommand):
+        return COMPACT_COMMAND_VERSION
     if not isinstance(command, QueueCommand):
         return VERSION
     return max((_version_of_op(op) for op in command.ops), default=QUEUE_VERSION)
@@ -144,7 +144,7 @@ def encode(command: PartitionCommand) -> bytes:
             message = storage_pb2.PartitionCommand(trim=to_fields(command))
         case WindowCommand(window):
             message = storage_pb2.PartitionCommand(window=to_fields(window))
-        case FoldCommand():
+        case CompactCommand():
             message = storage_pb2.PartitionCommand(fold=to_fields(command))
         case QueueCommand():
             message = storage_pb2.PartitionCommand(queue=command_to_proto(command))
@@ -182,18 +182,18 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
                 raise ValueError("a window in which nothing is remembered")
             return WindowCommand(from_message(Window, message.window))
         case "fold":
-            return checked_fold(from_message(FoldCommand, message.fold))
+            return checked_compact_command(from_message(CompactCommand, message.fold))
         case "queue":
             return command_from_proto(message.queue)
         case _:
             raise ValueError("a command without content")
 
 
-def checked_fold(fold: FoldCommand) -> FoldCommand:
-    """`fold`. Raises ValueError where it contradicts itself."""
-    offsets = [point.before for point in fold.points]
-    if not fold.index or fold.deletions_before > fold.before or offsets != sorted({*offsets}):
-        raise ValueError(f"a fold that cannot be: {fold}")
-    if offsets and not fold.deletions_before < offsets[0] <= offsets[-1] <= fold.before:
-        raise ValueError(f"a fold with points that cannot be: {fold}")
-    return fold
+def checked_compact_command(target: CompactCommand) -> CompactCommand:
+    """`target`. Raises ValueError where it contradicts itself."""
+    offsets = [point.before for point in target.points]
+    if not target.index or target.deletions_before > target.before or offsets != sorted({*offsets}):
+        raise ValueError(f"a fold that cannot be: {target}")
+    if offsets and not target.deletions_before < offsets[0] <= offsets[-1] <= target.before:
+        raise ValueError(f"a fold with points that cannot be: {target}")
+    return target

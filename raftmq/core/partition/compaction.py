@@ -1,7 +1,7 @@
 """How far a partition's log is compacted: a target that all replicas have in common, and reach at their own pace.
 
 Beside its log each replica of a compacted partition keeps a *base*, with what is left of the records that the log has
-lost. A ``FoldCommand`` only sets the target; entry after entry then moves from the log into the base::
+lost. A ``CompactCommand`` only sets the target; entry after entry then moves from the log into the base::
 
     offsets    0 ............ F ......... before .............. committed
                base: newest of each key │ log: every entry, chained
@@ -34,13 +34,15 @@ log.
 from __future__ import annotations
 
 from raftmq.common.ids import LogIndex, Offset
-from raftmq.core.partition.commands import FoldCommand, FoldPoint
+from raftmq.core.partition.commands import CompactCommand, CompactionPoint
 
 POINTS_MAX = 16
 """With so many a deletion stays about a tenth longer than it has to."""
 
 
-def accepted(present: FoldCommand | None, asked: FoldCommand, most: Offset, last: LogIndex) -> FoldCommand | None:
+def accepted(
+    present: CompactCommand | None, asked: CompactCommand, most: Offset, last: LogIndex
+) -> CompactCommand | None:
     """The target after `asked` was applied as entry `last`. `most`: the highest that it may have. Every replica decides
     alike."""
     if asked.before > most or asked.index > last:
@@ -55,21 +57,21 @@ def accepted(present: FoldCommand | None, asked: FoldCommand, most: Offset, last
 
 
 def following(
-    present: FoldCommand | None, before: Offset, index: LogIndex, deletions_before: Offset, wall_ms: int
-) -> FoldCommand:
+    present: CompactCommand | None, before: Offset, index: LogIndex, deletions_before: Offset, wall_ms: int
+) -> CompactCommand:
     """What a leader proposes after `present` at `wall_ms`, the time stamp of the command's own entry."""
     points = [] if present is None else [point for point in present.points if point.before > deletions_before]
     if before > (present.before if present is not None else 0):
-        points.append(FoldPoint(before, wall_ms))
+        points.append(CompactionPoint(before, wall_ms))
     while len(points) > POINTS_MAX:
         # The one whose deletions wait the shortest time for the next point; never the newest.
         least = min(range(len(points) - 1), key=lambda at: points[at + 1].wall_ms - points[at].wall_ms)
         del points[least]
-    return FoldCommand(before, index, deletions_before, tuple(points))
+    return CompactCommand(before, index, deletions_before, tuple(points))
 
 
-def old_deletions(fold: FoldCommand, wall_ms: int, retention_ms: int, restored_ms: int = 0) -> Offset:
+def old_deletions(target: CompactCommand, wall_ms: int, retention_ms: int, restored_ms: int = 0) -> Offset:
     """The deletions before this offset were readable for `retention_ms` at `wall_ms`. `restored_ms`: when the cluster
     was restored from a backup; the time before does not count."""
-    old = [point.before for point in fold.points if max(point.wall_ms, restored_ms) + retention_ms <= wall_ms]
-    return max([fold.deletions_before, *old])
+    old = [point.before for point in target.points if max(point.wall_ms, restored_ms) + retention_ms <= wall_ms]
+    return max([target.deletions_before, *old])

@@ -20,7 +20,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import LogIndex, Offset, ProducerId, WallMs
 from raftmq.common.protobuf import from_message, to_fields
 from raftmq.core.partition import commands
-from raftmq.core.partition.commands import FoldCommand, checked_fold
+from raftmq.core.partition.commands import CompactCommand, checked_compact_command
 from raftmq.core.partition.compaction import accepted
 from raftmq.core.partition.message_ids import DEFAULT_WINDOW, MessageIdTable, NamedBatch, Window
 from raftmq.core.partition.producers import (
@@ -98,7 +98,7 @@ class PartitionMachine(StateMachine):
         self.message_ids = MessageIdTable()
         self.transactions = Transactions()
         self.queues = Queues()
-        self.fold: FoldCommand | None = None
+        self.compaction_target: CompactCommand | None = None
         """How far the log is to be compacted (``partition.compaction``). None: it never was."""
         self.prioritized_below = 0
         """The end of the newest batch with a priority that this process has applied. A hint for leaders of queues, and
@@ -117,7 +117,11 @@ class PartitionMachine(StateMachine):
     @property
     def whole_from(self) -> Offset:
         """Queue groups begin here at the earliest, as they read no base."""
-        return self.log_start_offset if self.fold is None else max(self.log_start_offset, self.fold.before)
+        return (
+            self.log_start_offset
+            if self.compaction_target is None
+            else max(self.log_start_offset, self.compaction_target.before)
+        )
 
     def log_begins(self, offset: Offset) -> None:
         """The log of this replica begins at `offset`, since it is compacted: transactions that ended before need not be
@@ -218,8 +222,8 @@ class PartitionMachine(StateMachine):
         )
         if ids.window != DEFAULT_WINDOW:
             applied.window.count, applied.window.age_ms = ids.window.count, ids.window.age_ms
-        if self.fold is not None:
-            applied.fold.CopyFrom(storage_pb2.FoldCommand(**to_fields(self.fold)))
+        if self.compaction_target is not None:
+            applied.fold.CopyFrom(storage_pb2.FoldCommand(**to_fields(self.compaction_target)))
         return StateKind.APPLIED, APPLIED_KEY, applied.SerializeToString()
 
     def _restore_applied(self, row: storage_pb2.AppliedRow) -> None:
@@ -229,7 +233,9 @@ class PartitionMachine(StateMachine):
         self.raft_start = LogIndex(max(1, row.raft_start))
         self.log_tick = row.log_tick
         self.wall_ms = WallMs(row.wall_ms)
-        self.fold = checked_fold(from_message(FoldCommand, row.fold)) if row.HasField("fold") else None
+        self.compaction_target = (
+            checked_compact_command(from_message(CompactCommand, row.fold)) if row.HasField("fold") else None
+        )
 
     def _check(self, entry: LogEntry) -> None:
         """What holds for every entry that an honest leader made."""
@@ -367,11 +373,13 @@ class PartitionMachine(StateMachine):
                 # What the window so far has forgotten stays forgotten under a wider one.
                 self._forget_ids(entry.log_tick)
                 self.message_ids.window = window
-            case FoldCommand():
-                self.fold = accepted(self.fold, command, self.foldable_before(), entry.index)
+            case CompactCommand():
+                self.compaction_target = accepted(
+                    self.compaction_target, command, self.compactable_before(), entry.index
+                )
         return ()
 
-    def foldable_before(self) -> Offset:
+    def compactable_before(self) -> Offset:
         """The highest offset up to which the log may be compacted."""
         stable = self.last_stable_offset
         return self.queues.bound(min(stable, self.queues.done_below())) if self.queues else stable

@@ -71,7 +71,7 @@ class Core:
         now: Tick,
         last_contact: Callable[[ReplicaId], Tick] | None,
         campaign_allowed: Callable[[], bool] | None,
-        patience: Callable[[ReplicaId | None], int] | None = None,
+        adaptive_timeout: Callable[[ReplicaId | None], int] | None = None,
     ) -> None:
         self.config = config
         self.me = me
@@ -100,7 +100,7 @@ class Core:
         self._handed_out = restored.last_index  # the end of the log as the host knows it
         self._last_contact = last_contact
         self._campaign_allowed = campaign_allowed
-        self._patience = patience
+        self._adaptive_timeout = adaptive_timeout
         self._leader_seen = LONG_AGO
         self._timer_start = now
         self._timer_length = 0
@@ -243,9 +243,9 @@ class Core:
     def election_timeout(self) -> int:
         """The configured one, or what the host finds that the leader, or a majority, needs now: see ``RaftConfig``."""
         least = self.config.election_timeout
-        if self._patience is None:
+        if self._adaptive_timeout is None:
             return least
-        return max(least, self._patience(None if self.leader == self.me else self.leader))
+        return max(least, self._adaptive_timeout(None if self.leader == self.me else self.leader))
 
     def stretched(self, ticks: int) -> int:
         """What takes `ticks` where the configured election timeout is enough, as long as it takes now."""

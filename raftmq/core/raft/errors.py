@@ -12,23 +12,23 @@ RaftRefusal
 from __future__ import annotations
 
 
-class RaftRefusal(Exception):
+class RaftError(Exception):
     """Base of everything that ``RaftNode`` refuses to do."""
 
 
-class NotLeader(RaftRefusal):
+class NotLeader(RaftError):
     """This replica does not lead, or is handing its leadership over."""
 
 
-class TooMuchUncommitted(RaftRefusal):
+class TooMuchUncommitted(RaftError):
     """Accepting the entry would hold more than ``max_uncommitted_bytes`` that no quorum has confirmed."""
 
 
-class MembershipRefused(RaftRefusal):
+class MembershipRefused(RaftError):
     """The configuration cannot be changed to the target, or not now."""
 
 
-class TransferRefused(RaftRefusal):
+class TransferRefused(RaftError):
     """The target is unknown, a learner, suspect, or this replica itself."""
 
 

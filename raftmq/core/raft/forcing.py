@@ -51,7 +51,7 @@ def next_era(newest: Term, leader: ReplicaId) -> Term:
     return Term((era(newest) + 1) * ERA + leader.node * _PART % ERA)
 
 
-class Forcing:
+class ForcedReconfiguration:
     """The part of ``RaftNode`` that does it."""
 
     _core: Core

@@ -163,51 +163,51 @@ class Durability:
     The persisted index and the newest durable term, from the marks that came back.
     """
 
-    __slots__ = ("_under_way", "index", "term")
+    __slots__ = ("_in_flight", "index", "term")
 
     def __init__(self, term: Term, index: LogIndex) -> None:
         self.term = term
         self.index = index
-        self._under_way: deque[_Mark] = deque()
+        self._in_flight: deque[_Mark] = deque()
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """How many different marks are under way."""
-        return len(self._under_way)
+        return len(self._in_flight)
 
     def issue(self, term: Term, last: LogIndex) -> None:
         """A Ready goes out with this mark."""
-        newest = self._under_way[-1] if self._under_way else None
+        newest = self._in_flight[-1] if self._in_flight else None
         if newest is not None and (newest.term, newest.index, newest.durable_to) == (term, last, last):
             newest.count += 1
         else:
-            self._under_way.append(_Mark(term, last, last))
+            self._in_flight.append(_Mark(term, last, last))
 
     def withdraw(self) -> None:
         """The mark that was issued last will not come back."""
-        newest = self._under_way[-1]
+        newest = self._in_flight[-1]
         newest.count -= 1
         if newest.count == 0:
-            self._under_way.pop()
+            self._in_flight.pop()
 
     def truncated(self, index: LogIndex) -> None:
         """Entries at or after `index` have left the log: no mark issued so far speaks for them any more."""
         kept = LogIndex(index - 1)
         self.index = min(self.index, kept)
-        for mark in self._under_way:
+        for mark in self._in_flight:
             mark.durable_to = min(mark.durable_to, kept)
 
     def persisted(self, term: Term, index: LogIndex) -> bool:
         """A mark came back. Returns whether it was one that is under way (the oldest such one is meant)."""
-        position = next((n for n, m in enumerate(self._under_way) if (m.term, m.index) == (term, index)), None)
+        position = next((n for n, m in enumerate(self._in_flight) if (m.term, m.index) == (term, index)), None)
         if position is None:
             return False
         for _ in range(position):
-            self._under_way.popleft()
-        mark = self._under_way[0]
+            self._in_flight.popleft()
+        mark = self._in_flight[0]
         mark.count -= 1
         if mark.count == 0:
-            self._under_way.popleft()
+            self._in_flight.popleft()
         self.term = max(self.term, mark.term)
         self.index = max(self.index, mark.durable_to)
         return True

@@ -27,7 +27,7 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.core import Core, RoleBehaviour
 from raftmq.core.raft.errors import NotLeader
 from raftmq.core.raft.follower import Follower, snapshot_reply
-from raftmq.core.raft.forcing import Forcing
+from raftmq.core.raft.forcing import ForcedReconfiguration
 from raftmq.core.raft.leader import Leader
 from raftmq.core.raft.log_terms import LogTerms
 from raftmq.core.raft.messages import (
@@ -168,7 +168,7 @@ class Transitions:
         self._core.role = role
 
 
-class RaftNode(Forcing):
+class RaftNode(ForcedReconfiguration):
     """See the module docstring for the contract.
 
     ``last_contact(member)``: the newest tick at which the host knows that `member` was alive *and agreed with this
@@ -178,8 +178,8 @@ class RaftNode(Forcing):
 
     ``campaign_allowed()``: asked before every pre-vote. If the host says no, it calls ``campaign`` later.
 
-    ``patience(leader)``: how long the host would wait now for a sign of that leader, or (None) for the answers of a
-    majority. Where that is longer than the configured election timeout, it takes its place: see ``RaftConfig``.
+    ``adaptive_timeout(leader)``: how long the host would wait now for a sign of that leader, or (None) for the answers
+    of a majority. Where that is longer than the configured election timeout, it takes its place: see ``RaftConfig``.
 
     A *suspect* replica (``InitialState.suspect``: its disk may have lost synced entries) never campaigns and grants
     neither votes nor pre-votes. It is cleared when a leader of a term at or above the raised one has committed an
@@ -196,9 +196,9 @@ class RaftNode(Forcing):
         now: Tick,
         last_contact: Callable[[ReplicaId], Tick] | None = None,
         campaign_allowed: Callable[[], bool] | None = None,
-        patience: Callable[[ReplicaId | None], int] | None = None,
+        adaptive_timeout: Callable[[ReplicaId | None], int] | None = None,
     ) -> None:
-        core = Core(config, me, restored, rng, now, last_contact, campaign_allowed, patience)
+        core = Core(config, me, restored, rng, now, last_contact, campaign_allowed, adaptive_timeout)
         core.roles = Transitions(core)
         core.role = Follower(core)
         self._core = core

@@ -78,7 +78,7 @@ def _reply(core: Core, request: RequestVote, term: Term, granted: bool) -> None:
     core.send_after_persist(reply)
 
 
-class _Campaigning(RoleBehaviour):
+class _CandidateBase(RoleBehaviour):
     """What both kinds of candidate share: a tally, a timer, and giving way to a leader of their term."""
 
     def __init__(self, core: Core) -> None:
@@ -117,7 +117,7 @@ class _Campaigning(RoleBehaviour):
     handlers: ClassVar[Handlers] = {AppendEntries: on_leader, Heartbeat: on_leader, InstallSnapshot: on_leader}
 
 
-class PreCandidate(_Campaigning):
+class PreCandidate(_CandidateBase):
     """Asks for the term it would take. Nothing is written and the term stays: it may ask for ever, harmlessly."""
 
     role: ClassVar[Role] = Role.PRE_CANDIDATE
@@ -138,10 +138,10 @@ class PreCandidate(_Campaigning):
         elif result is VoteResult.LOST:
             self.core.roles.follow()
 
-    handlers: ClassVar[Handlers] = {**_Campaigning.handlers, VoteReply: on_vote_reply}
+    handlers: ClassVar[Handlers] = {**_CandidateBase.handlers, VoteReply: on_vote_reply}
 
 
-class Candidate(_Campaigning):
+class Candidate(_CandidateBase):
     """Has entered a new term and voted for itself; that vote counts from when it is durable, like any other."""
 
     role: ClassVar[Role] = Role.CANDIDATE
@@ -169,4 +169,4 @@ class Candidate(_Campaigning):
         elif result is VoteResult.LOST:
             self.core.roles.follow()
 
-    handlers: ClassVar[Handlers] = {**_Campaigning.handlers, VoteReply: on_vote_reply}
+    handlers: ClassVar[Handlers] = {**_CandidateBase.handlers, VoteReply: on_vote_reply}

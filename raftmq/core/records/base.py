@@ -45,12 +45,12 @@ _WHOLE = struct.Struct(">IH")
 _SINGLE_FORMAT, _WHOLE_FORMAT = 1, 2
 
 
-class CorruptBase(ValueError):
+class CorruptSegment(ValueError):
     """Rows of a base that cannot be what was written. The message says why."""
 
 
 @frozen
-class BaseRow:
+class SegmentRow:
     """How far a base has come. What it holds is a function of the first three, which only grow, and of the log."""
 
     before: Offset = Offset(0)
@@ -76,22 +76,22 @@ class BaseRow:
         ).SerializeToString()
 
     @classmethod
-    def decode(cls, value: bytes) -> BaseRow:
+    def decode(cls, value: bytes) -> SegmentRow:
         """Raises CorruptBase."""
         try:
             row = storage_pb2.BaseRow.FromString(value)
         except DecodeError:
-            raise CorruptBase("the row of a base cannot be read") from None
+            raise CorruptSegment("the row of a base cannot be read") from None
         if len(row.digest) != HASH_BYTES or row.deletions_before > row.before:
-            raise CorruptBase(f"the row of a base contradicts itself: {row}")
+            raise CorruptSegment(f"the row of a base contradicts itself: {row}")
         before, deletions, start = Offset(row.before), Offset(row.deletions_before), Offset(row.log_start)
         return cls(before, deletions, start, row.records, row.bytes, int.from_bytes(row.digest, "big"))
 
-    def changed(self, records: int, size: int, digest: int) -> BaseRow:
+    def changed(self, records: int, size: int, digest: int) -> SegmentRow:
         """After so many records, bytes and hashes more, or less. Raises CorruptBase where it has less than that."""
         records, size = self.records + records, self.size + size
         if records < 0 or size < 0 or (not records and (size or self.digest != -digest % _MODULUS)):
-            raise CorruptBase(f"a base is to lose what it does not have: {self}")
+            raise CorruptSegment(f"a base is to lose what it does not have: {self}")
         return replace(self, records=records, size=size, digest=(self.digest + digest) % _MODULUS)
 
 
@@ -109,7 +109,7 @@ def deletion_key(offset: int) -> bytes:
 def key_offset(key: bytes) -> Offset:
     """Of a record's or a deletion's row. Raises CorruptBase."""
     if len(key) != 1 + _OFFSET.size:
-        raise CorruptBase(f"the row {key.hex()} of a base has no offset")
+        raise CorruptSegment(f"the row {key.hex()} of a base has no offset")
     return Offset(_OFFSET.unpack_from(key, 1)[0])
 
 
@@ -123,7 +123,7 @@ def hash_of_record(offset: int, value: bytes) -> bytes:
 
 
 @frozen
-class Indexed:
+class KeyIndexEntry:
     """What the row of a key says of its newest record: enough to take that out of the base without reading it."""
 
     offset: Offset
@@ -132,10 +132,10 @@ class Indexed:
     hash: bytes
 
     @classmethod
-    def decode(cls, value: bytes) -> Indexed:
+    def decode(cls, value: bytes) -> KeyIndexEntry:
         """Raises CorruptBase."""
         if len(value) != _INDEXED.size:
-            raise CorruptBase(f"the row of a key has {_INDEXED.size} bytes, this one {len(value)}")
+            raise CorruptSegment(f"the row of a key has {_INDEXED.size} bytes, this one {len(value)}")
         offset, size, is_deletion, digest = _INDEXED.unpack(value)
         return cls(Offset(offset), size, bool(is_deletion), digest)
 
@@ -167,7 +167,7 @@ class WholeBatch:
 
 
 @frozen
-class Kept:
+class KeptRecord:
     """The value of a record's row."""
 
     wall_ms: int
@@ -179,19 +179,19 @@ class Kept:
         return self.content.count if isinstance(self.content, WholeBatch) else 1
 
 
-def decode_kept(value: bytes) -> Kept:
+def decode_kept(value: bytes) -> KeptRecord:
     """Raises CorruptBase, also for a format that this version does not know."""
     end = len(value) - _CRC.size
     if end < _HEAD.size or _CRC.unpack_from(value, end)[0] != crc32c(value[:end]):
-        raise CorruptBase("a record of a base fails its checksum")
+        raise CorruptSegment("a record of a base fails its checksum")
     form, wall_ms = _HEAD.unpack_from(value)
     if form == _SINGLE_FORMAT:
-        return Kept(wall_ms, value[_HEAD.size : end])
+        return KeptRecord(wall_ms, value[_HEAD.size : end])
     if form != _WHOLE_FORMAT or end < _HEAD.size + _WHOLE.size:
-        raise CorruptBase(f"a record of a base has format {form}, which is not known here")
+        raise CorruptSegment(f"a record of a base has format {form}, which is not known here")
     count, length = _WHOLE.unpack_from(value, _HEAD.size)
     begin = _HEAD.size + _WHOLE.size
-    return Kept(wall_ms, WholeBatch(count, value[begin : begin + length], value[begin + length : end]))
+    return KeptRecord(wall_ms, WholeBatch(count, value[begin : begin + length], value[begin + length : end]))
 
 
 # -- batches for readers ---------------------------------------------------------------------------------------------

@@ -143,8 +143,8 @@ class TransactionsMachine(StateMachine):
         """Decide one change. Whatever refuses it has changed nothing."""
         try:
             after = self.decide(name, change, now)
-        except RaftmqError as refusal:
-            return refusal
+        except RaftmqError as error:
+            return error
         if after is None:
             if self.transactions.pop(name, None) is not None:
                 self._dirty.add(name)

@@ -28,7 +28,7 @@ CHANGES_AT_ONCE = 100
 _ABORT_ALL = Outcomes()
 
 
-class Continued:
+class LogAppender:
     """Appends entries to a restored log after the entry `end`, in a new term. The entries repeat the time stamps of
     `end`, because every host must write the same entries."""
 
@@ -58,7 +58,7 @@ class Continued:
 
 
 def adapt(
-    log: Continued,
+    log: LogAppender,
     machine: LogMachine,
     ends: Mapping[TopicPartition, Offset],
     outcomes: Outcomes = _ABORT_ALL,

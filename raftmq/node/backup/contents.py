@@ -27,11 +27,11 @@ from raftmq.node.backup.files import (
     read_parts,
 )
 from raftmq.node.interfaces import (
-    SnapshotBase,
     SnapshotEnd,
     SnapshotEntries,
     SnapshotHead,
     SnapshotPart,
+    SnapshotSegment,
     SnapshotState,
     StateKind,
     WriteOp,
@@ -98,7 +98,7 @@ class MetadataLog:
 
 
 @frozen
-class Held:
+class PartitionContents:
     topic: TopicRecord
     partition: PartitionRecord
     file: FileEntry
@@ -120,7 +120,7 @@ class Backup:
     directory: Path
     manifest: Manifest
     metadata: MetadataLog
-    partitions: tuple[Held, ...]
+    partitions: tuple[PartitionContents, ...]
     """Sorted by topic id and partition number."""
     missing: tuple[MissingPartition, ...]
     """Partitions that could not be read, in the same order. They are restored without records."""
@@ -162,7 +162,7 @@ def open_backup(directory: Path) -> Backup:
         raise DamagedBackup("the metadata is incomplete")
     problems = {GroupId(missing.group): missing.problem for missing in manifest.missing}
     tails = {GroupId(file.group): file for file in manifest.tails}
-    held: list[Held] = []
+    held: list[PartitionContents] = []
     missing: list[MissingPartition] = []
     left_out: list[TopicRecord] = []
     for topic in sorted(metadata.image.topics.values(), key=lambda topic: topic.topic_id):
@@ -171,7 +171,7 @@ def open_backup(directory: Path) -> Backup:
             continue
         for partition in topic.partitions:
             if partition.group in files:
-                held.append(Held(topic, partition, files[partition.group], tails.get(partition.group)))
+                held.append(PartitionContents(topic, partition, files[partition.group], tails.get(partition.group)))
             else:
                 why = problems.get(partition.group, NOT_THERE)
                 missing.append(MissingPartition(partition.group, topic.name, partition.partition, why))
@@ -181,7 +181,7 @@ def open_backup(directory: Path) -> Backup:
 class PartitionParts:
     """Reads one partition from a backup. Its methods raise DamagedBackup if the file is damaged or incomplete."""
 
-    def __init__(self, directory: Path, held: Held, generation: Generation) -> None:
+    def __init__(self, directory: Path, held: PartitionContents, generation: Generation) -> None:
         self._name = held.name
         self._parts = read_parts(directory, held.file)
         self._state: list[SnapshotState] = []
@@ -204,7 +204,7 @@ class PartitionParts:
         """Yield the write operations for the base and the log, part by part. After the last part the whole partition
         has been checked."""
         for part in self._parts:
-            if not isinstance(part, SnapshotBase | SnapshotEntries):
+            if not isinstance(part, SnapshotSegment | SnapshotEntries):
                 raise DamagedBackup(f"{self._name}: there is something else among the entries of its log")
             with _naming(self._name):
                 ops = self.snapshot.take(part)
@@ -215,7 +215,7 @@ class PartitionParts:
             self.snapshot.take(self._end)
 
 
-def read_tail(directory: Path, held: Held) -> Iterator[tuple[LogEntry, ...]]:
+def read_tail(directory: Path, held: PartitionContents) -> Iterator[tuple[LogEntry, ...]]:
     """Yield the entries between a partition's state and the cut, part by part. Raises DamagedBackup."""
     if held.tail is None:
         return
@@ -235,7 +235,7 @@ def read_tail(directory: Path, held: Held) -> Iterator[tuple[LogEntry, ...]]:
         raise DamagedBackup(f"{held.name}: the log ends before entry {held.tail.last_index}")
 
 
-def read_entries(directory: Path, held: Held) -> Iterator[LogEntry]:
+def read_entries(directory: Path, held: PartitionContents) -> Iterator[LogEntry]:
     """Yield all log entries of a partition, up to the cut. Raises DamagedBackup."""
     for part in read_parts(directory, held.file):
         if isinstance(part, SnapshotEntries):
@@ -254,7 +254,7 @@ def read_state(parts: Iterator[SnapshotPart], kind: TopicKind, name: str) -> Log
     return machine
 
 
-def read_machine(directory: Path, held: Held) -> LogMachine:
+def read_machine(directory: Path, held: PartitionContents) -> LogMachine:
     """Return a partition's state at the cut, without reading the log before its tail. Raises DamagedBackup, and
     NoBackup if this version does not understand the tail."""
     machine = read_state(read_parts(directory, held.file), held.topic.kind, held.name)
@@ -277,10 +277,10 @@ def _naming(name: str) -> Iterator[None]:
 
 
 @frozen
-class Checked:
+class PartitionCheck:
     """The result for one partition. `problem`: what is wrong with the partition; empty: nothing."""
 
-    held: Held
+    held: PartitionContents
     first_offset: Offset = Offset(0)
     """The offset of the first record that can be read."""
     next_offset: Offset = Offset(0)
@@ -288,9 +288,9 @@ class Checked:
 
 
 @frozen
-class Verdict:
+class BackupCheck:
     manifest: Manifest
-    partitions: tuple[Checked, ...]
+    partitions: tuple[PartitionCheck, ...]
     missing: tuple[MissingPartition, ...] = ()
 
     @property
@@ -304,7 +304,7 @@ class Verdict:
         return not (self.is_damaged or self.missing)
 
 
-def check(directory: Path, on_progress: Callable[[int], None] = lambda _: None) -> Verdict:
+def check(directory: Path, on_progress: Callable[[int], None] = lambda _: None) -> BackupCheck:
     """Check all partitions of a backup. Raises NoBackup, and DamagedBackup if the manifest or the metadata cannot be
     used. `on_progress` is called with the number of bytes checked so far."""
     backup = open_backup(directory)
@@ -313,21 +313,21 @@ def check(directory: Path, on_progress: Callable[[int], None] = lambda _: None) 
         checked.append(_check(directory, held))
         size += held.file.bytes
         on_progress(size)
-    return Verdict(backup.manifest, tuple(checked), backup.missing)
+    return BackupCheck(backup.manifest, tuple(checked), backup.missing)
 
 
-def _check(directory: Path, held: Held) -> Checked:
+def _check(directory: Path, held: PartitionContents) -> PartitionCheck:
     try:
         parts = PartitionParts(directory, held, Generation(1))
         for _ in parts.entries():
             pass
         machine = parts.snapshot.machine if held.tail is None else read_machine(directory, held)
     except DamagedBackup as damage:
-        return Checked(held, problem=str(damage))
-    return Checked(held, machine.log_start_offset, machine.next_offset)
+        return PartitionCheck(held, problem=str(damage))
+    return PartitionCheck(held, machine.log_start_offset, machine.next_offset)
 
 
-def _end(directory: Path, held: Held) -> Offset:
+def _end(directory: Path, held: PartitionContents) -> Offset:
     """The partition's next offset. It is in the tail or in the first row of the state; the rest is not read."""
     if held.tail is not None:
         return max(entries[-1].next_offset for entries in read_tail(directory, held))

@@ -18,7 +18,7 @@ from raftmq.core.records.base import ROW
 from raftmq.core.records.entry import LogEntry
 from raftmq.errors import UnknownPartition
 from raftmq.node.controller.formation import FORMATION_KEY, Formation
-from raftmq.node.interfaces import ReplicaRow, SnapshotBase, SnapshotEntries, SnapshotHead, StateKind, StorageRefused
+from raftmq.node.interfaces import ReplicaRow, SnapshotEntries, SnapshotHead, SnapshotSegment, StateKind, StorageRefused
 from raftmq.node.replica.compaction.segment import read_part
 from raftmq.node.replica.snapshots.backup_reader import expect_metadata_entry
 from raftmq.node.replica.snapshots.outgoing import OutgoingSnapshot
@@ -81,7 +81,7 @@ class DiskSource:
         offset, index = Offset(0), row.raft_start
         while records := read_part(self._logs, row.generation, offset, PART_BYTES):
             offset = Offset(records[-1][0] + 1)
-            yield encode_part(SnapshotBase(records)).SerializeToString()
+            yield encode_part(SnapshotSegment(records)).SerializeToString()
         while index <= end.index:
             entries = self._logs.read_entries(row.generation, index, end.index, PART_BYTES)
             index = LogIndex(entries[-1].index + 1)

@@ -34,7 +34,7 @@ from raftmq.core.records.state import TopicKind
 from raftmq.core.transactions import commands
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction
-from raftmq.node.backup.contents import Backup, Held, read_entries, read_machine
+from raftmq.node.backup.contents import Backup, PartitionContents, read_entries, read_machine
 from raftmq.node.backup.steps import (
     Participant,
     Phase,
@@ -131,7 +131,7 @@ class _Resolver:
 
     # -- collecting --------------------------------------------------------------------------------------------------
 
-    def _read_decisions(self, held: Held) -> None:
+    def _read_decisions(self, held: PartitionContents) -> None:
         """Collect the decisions from a coordinator's log. The log may have been truncated, so it cannot be replayed.
         Instead, the first end after an enlistment counts as the decision."""
         opened: dict[str, tuple[int, int, set[Participant]]] = {}
@@ -156,7 +156,7 @@ class _Resolver:
                 commit = isinstance(change, commands.End) and change.commit
                 producer.decisions.append(_Decision(epoch, end, commit, enlisted, wall_ms))
 
-    def _changes(self, held: Held) -> Iterator[tuple[str, commands.Change, int]]:
+    def _changes(self, held: PartitionContents) -> Iterator[tuple[str, commands.Change, int]]:
         for entry in read_entries(self._backup.directory, held):
             command = commands.decode(entry.inline, entry.version) if entry.kind is EntryKind.COMMAND else None
             if isinstance(command, commands.Changes):
@@ -250,7 +250,7 @@ class _Resolver:
         return last_entry_ms is not None and last_entry_ms < decision.wall_ms + EXPIRY_MS // 2
 
 
-def _markers(backup: Backup, held: Held) -> Iterator[tuple[ProducerId, Position, bool]]:
+def _markers(backup: Backup, held: PartitionContents) -> Iterator[tuple[ProducerId, Position, bool]]:
     """Yield the markers in the log of a partition or of a group coordinator, and whether each one commits."""
     for entry in read_entries(backup.directory, held):
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:

@@ -36,7 +36,7 @@ duplicates of the other's, and dropped. ``common.auth.producer_ids`` assumes the
 
 
 @frozen
-class Plan:
+class RestorePlan:
     formation: Formation
     disks: Mapping[NodeId, ReplicaId]
     """The disk of every node in cluster.yml."""
@@ -63,14 +63,14 @@ def plan(
     cluster: ClusterConfig,
     wall_ms: int,
     restored_ms: int = 0,
-) -> Plan:
+) -> RestorePlan:
     """Plan the restored cluster. `gone`: topics that the metadata lists but the backup lacks. `wall_ms`: when the
     backup ended. `restored_ms`: when the restore began; with 0, no producer ids are skipped."""
     disks = _disks(backup_id, restore_id, cluster)
     voters = tuple(disks[node] for node in cluster.initial_voters)
     cluster_id = cluster_id_of(cluster.cluster, cluster.seed_digest, voters)
     formation = Formation(cluster_id, cluster.seed_digest, tuple(sorted(voters)), restored_ms=restored_ms)
-    story = _Story(image)
+    story = _EventLog(image)
     for topic in gone:
         story.add(events.TopicDeleted(topic.topic_id))
     _end_operations(story, wall_ms)
@@ -80,10 +80,10 @@ def plan(
         skipped = min(SKIPPED_IDS_MIN + max(0, restored_ms - wall_ms) // 1000 * SKIPPED_IDS_PER_S, SKIPPED_IDS_MAX)
         story.add(events.ProducerIdsAllocated(voters[0].node, story.image.next_producer_id, skipped))
     members = Membership(frozenset(voters), learners=frozenset(disks.values()) - frozenset(voters))
-    return Plan(formation, disks, members, tuple(story.events), story.image)
+    return RestorePlan(formation, disks, members, tuple(story.events), story.image)
 
 
-class _Story:
+class _EventLog:
     """Collects events, and applies them to the image."""
 
     def __init__(self, image: MetadataImage) -> None:
@@ -112,7 +112,7 @@ def _disks(backup_id: str, restore_id: str, cluster: ClusterConfig) -> dict[Node
     return found
 
 
-def _end_operations(story: _Story, wall_ms: int) -> None:
+def _end_operations(story: _EventLog, wall_ms: int) -> None:
     """End the moves and operations that were under way: their source and target disks do not exist any more."""
     for topic in sorted(story.image.topics.values(), key=lambda topic: topic.topic_id):
         story.add(
@@ -122,7 +122,7 @@ def _end_operations(story: _Story, wall_ms: int) -> None:
         story.add(events.OperationEnded(running.id, True, "the cluster was restored from a backup", wall_ms))
 
 
-def _replace_nodes(story: _Story, cluster: ClusterConfig, disks: Mapping[NodeId, ReplicaId], wall_ms: int) -> None:
+def _replace_nodes(story: _EventLog, cluster: ClusterConfig, disks: Mapping[NodeId, ReplicaId], wall_ms: int) -> None:
     """Register the nodes of cluster.yml with their new disks, and remove all other nodes. Nodes that were drained or
     fenced are taken back into use."""
     for node in sorted(story.image.nodes.keys() - disks.keys()):
@@ -137,7 +137,7 @@ def _replace_nodes(story: _Story, cluster: ClusterConfig, disks: Mapping[NodeId,
             story.add(events.NodeUnfenced(node))
 
 
-def _operate(story: _Story, kind: OperationKind, disk: ReplicaId, peer: tuple[str, int], wall_ms: int) -> None:
+def _operate(story: _EventLog, kind: OperationKind, disk: ReplicaId, peer: tuple[str, int], wall_ms: int) -> None:
     """Start an operation and end it at once: the start alone has the wanted effect on the image."""
     number = story.image.next_operation_id
     story.add(
@@ -146,7 +146,7 @@ def _operate(story: _Story, kind: OperationKind, disk: ReplicaId, peer: tuple[st
     )
 
 
-def _assign(story: _Story, cluster: ClusterConfig, disks: Mapping[NodeId, ReplicaId]) -> None:
+def _assign(story: _EventLog, cluster: ClusterConfig, disks: Mapping[NodeId, ReplicaId]) -> None:
     """Assign all partitions to nodes. A topic's replicas stay on the nodes with the same ids. If one of these nodes
     does not exist any more, new nodes are chosen for all partitions of the topic, with as many replicas as before or,
     if there are fewer nodes, as many as there are nodes."""
@@ -164,7 +164,7 @@ def _assign(story: _Story, cluster: ClusterConfig, disks: Mapping[NodeId, Replic
         _keep_writable(story, topic, min(len(assigned) for assigned in placed))
 
 
-def _keep_writable(story: _Story, topic: TopicRecord, replicas: int) -> None:
+def _keep_writable(story: _EventLog, topic: TopicRecord, replicas: int) -> None:
     """Lower `min_in_sync_replicas` to the majority if it exceeds the number of replicas: otherwise every write to the
     topic would be refused."""
     if topic.settings.min_in_sync_replicas > replicas:

@@ -25,11 +25,11 @@ from raftmq.core.raft.types import EntryKind, HardState, Membership
 from raftmq.core.records.entry import LogEntry
 from raftmq.core.records.membership import encode_membership
 from raftmq.core.records.state import TopicKind
-from raftmq.node.backup.adapting import Continued, adapt
+from raftmq.node.backup.adapting import LogAppender, adapt
 from raftmq.node.backup.contents import METADATA_GENERATION, Backup, PartitionParts, read_machine, read_tail
 from raftmq.node.backup.files import NoBackup
 from raftmq.node.backup.outcomes import resolve
-from raftmq.node.backup.planning import Plan, plan
+from raftmq.node.backup.planning import RestorePlan, plan
 from raftmq.node.controller.formation import FORMATION_KEY
 from raftmq.node.interfaces import (
     PutEntries,
@@ -91,7 +91,7 @@ def _began(restore_id: str) -> datetime:
     raise NoBackup(f"{restore_id!r} is no id of a restore: 'raftmq restore' prints one when it runs on the first host")
 
 
-def plan_restore(backup: Backup, cluster: ClusterConfig, restore_id: str) -> Plan:
+def plan_restore(backup: Backup, cluster: ClusterConfig, restore_id: str) -> RestorePlan:
     """Plan the new cluster. Every host comes to the same plan. Raises DamagedBackup, NoBackup."""
     manifest, image = backup.manifest, backup.metadata.image
     began_ms = int(_began(restore_id).timestamp() * 1000)
@@ -103,7 +103,7 @@ def plan_restore(backup: Backup, cluster: ClusterConfig, restore_id: str) -> Pla
 
 
 @frozen
-class Restored:
+class RestoredNode:
     node: NodeId
     directory: Path
     partitions: int
@@ -129,8 +129,8 @@ def check_vacant(directory: Path) -> None:
 
 
 def restore_node(
-    backup: Backup, plan: Plan, node: NodeId, directory: Path, on_progress: Callable[[int], None]
-) -> Restored:
+    backup: Backup, plan: RestorePlan, node: NodeId, directory: Path, on_progress: Callable[[int], None]
+) -> RestoredNode:
     """Write the data directory of one node. `on_progress` gets the number of bytes written since its last call.
 
     Raises DamagedBackup, StorageRefused, StorageError, OSError. After an error the directory cannot be used, and nodes
@@ -151,11 +151,11 @@ def restore_node(
     sync_directory(directory)
     unfinished.rmdir()
     sync_directory(directory)
-    return Restored(node, directory, partitions, size)
+    return RestoredNode(node, directory, partitions, size)
 
 
 def fill(
-    store: Store, backup: Backup, plan: Plan, node: NodeId, on_progress: Callable[[int], None] = lambda _: None
+    store: Store, backup: Backup, plan: RestorePlan, node: NodeId, on_progress: Callable[[int], None] = lambda _: None
 ) -> tuple[int, int]:
     """Write the metadata and all replicas of `node` to its empty disk. Returns the number of partitions and of
     bytes."""
@@ -176,7 +176,7 @@ def fill(
             writer.write([PutEntries(snapshot.generation, entries)])
             end = entries[-1]
         machine = snapshot.machine if partition.tail is None else read_machine(backup.directory, partition)
-        log = Continued(end)
+        log = LogAppender(end)
         configured = log.add(EntryKind.MEMBERSHIP, MEMBERSHIP_VERSION, encode_membership(members))
         adapt(log, machine, ends, plan.transactions, partition.key)
         old = ReplicaRow(group, snapshot.generation, HardState(), (), kind=partition.topic.kind)
@@ -187,7 +187,7 @@ def fill(
     return held, writer.bytes
 
 
-def _write_empty(writer: _Writer, backup: Backup, plan: Plan, me: ReplicaId) -> int:
+def _write_empty(writer: _Writer, backup: Backup, plan: RestorePlan, me: ReplicaId) -> int:
     """Write the replicas of the partitions that the backup lacks, as those of a new topic. Returns their number."""
     written = 0
     for missing in backup.missing:
@@ -199,13 +199,13 @@ def _write_empty(writer: _Writer, backup: Backup, plan: Plan, me: ReplicaId) -> 
     return written
 
 
-def _write_metadata(writer: _Writer, backup: Backup, plan: Plan) -> None:
+def _write_metadata(writer: _Writer, backup: Backup, plan: RestorePlan) -> None:
     generation = METADATA_GENERATION
     for part in backup.metadata_entries():
         writer.write([PutEntries(generation, part.entries)])
     end = backup.metadata.end
     assert end is not None
-    log = Continued(end)
+    log = LogAppender(end)
     configured = log.add(EntryKind.MEMBERSHIP, MEMBERSHIP_VERSION, encode_membership(plan.controller))
     for first in range(0, len(plan.events), EVENTS_AT_ONCE):
         log.add(EntryKind.COMMAND, events.VERSION, events.encode(plan.events[first : first + EVENTS_AT_ONCE]))
@@ -216,7 +216,7 @@ def _write_metadata(writer: _Writer, backup: Backup, plan: Plan) -> None:
     writer.write([PutEntries(generation, tuple(log.added)), PutReplica(_row(row, configured, plan.controller, log))])
 
 
-def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: Continued) -> ReplicaRow:
+def _row(row: ReplicaRow, configured: LogEntry, members: Membership, log: LogAppender) -> ReplicaRow:
     """The row of a replica whose log is committed to its end. `configured`: the log entry that names `members`."""
     return replace(
         row,

@@ -34,7 +34,14 @@ from raftmq.node.backup.contents import NOT_THERE, MetadataLog, read_state
 from raftmq.node.backup.cut import ConsistentCut, Tail
 from raftmq.node.backup.files import FileEntry, Manifest, MissingPartition, NoBackup, PartFile
 from raftmq.node.backup.offline import DiskSource
-from raftmq.node.interfaces import SnapshotBase, SnapshotEnd, SnapshotEntries, SnapshotHead, SnapshotPart, SnapshotState
+from raftmq.node.interfaces import (
+    SnapshotEnd,
+    SnapshotEntries,
+    SnapshotHead,
+    SnapshotPart,
+    SnapshotSegment,
+    SnapshotState,
+)
 from raftmq.node.replica.snapshots.install import IncomingSnapshot
 from raftmq.node.replica.snapshots.outgoing import StateRow, digest
 from raftmq.node.transport.codec import MalformedFrame
@@ -46,7 +53,7 @@ AT_ONCE = 4
 ENDS_AT_ONCE = 64
 """Partitions whose leaders are asked in parallel for the end of the log: that costs little, and those without a leader
 let the backup wait."""
-PATIENCE_S, STATE_PAUSE_S = 60.0, 1.0
+TIMEOUT_S, STATE_PAUSE_S = 60.0, 1.0
 """How long the backup asks for the states of the partitions that it cannot read, all together, and the pause between
 two rounds: a node that restarts, or a replica that is being repaired after damage, needs time before it can answer."""
 END_WITHIN_S = 10.0
@@ -67,7 +74,7 @@ class Source(Protocol):
 
 
 @dataclass(slots=True)
-class Progress:
+class BackupProgress:
     """How far the backup has come, for a progress display."""
 
     partitions: int = 0
@@ -83,7 +90,7 @@ class Progress:
 
 
 @dataclass(slots=True, eq=False)
-class _Wanted:
+class _PartitionTask:
     """A partition to back up, and what has been read of it."""
 
     topic: TopicRecord
@@ -100,7 +107,7 @@ class _Wanted:
     tail_chain: bytes = b""
     """The chain hash of the last entry that was read."""
     is_counted: bool = False
-    """Whether `Progress.done` includes the partition."""
+    """Whether `BackupProgress.done` includes the partition."""
     is_gone: bool = False
     """The topic was deleted during the backup, or the disk that is backed up has nothing of the partition."""
     problem: str = ""
@@ -120,14 +127,14 @@ class _Wanted:
 
 
 @dataclass(slots=True)
-class Taking:
+class BackupJob:
     """A backup in progress, written to an empty directory. `on_progress` is called with each update of the progress."""
 
     source: Source
     directory: Path
     now_ms: Callable[[], int]
-    on_progress: Callable[[Progress], None] = lambda _: None
-    progress: Progress = field(default_factory=Progress)
+    on_progress: Callable[[BackupProgress], None] = lambda _: None
+    progress: BackupProgress = field(default_factory=BackupProgress)
     _metadata: MetadataLog = field(default_factory=MetadataLog)
     _cut_ms: int = 0
     _cut: ConsistentCut = field(default_factory=ConsistentCut)
@@ -172,7 +179,7 @@ class Taking:
         files.end(self.directory, manifest)
         return manifest
 
-    async def _take(self, stages: Sequence[Sequence[_Wanted]], wanted: Sequence[_Wanted]) -> bool:
+    async def _take(self, stages: Sequence[Sequence[_PartitionTask]], wanted: Sequence[_PartitionTask]) -> bool:
         """Read the partitions in `stages`, and find a cut through all of `wanted`. Returns whether it has moved."""
         for stage in stages:
             await self._take_states(stage)
@@ -216,7 +223,7 @@ class Taking:
             raise DataLoss(f"the metadata: {error}") from error
         file.append([part])
 
-    def _settle(self, wanted: Iterable[_Wanted]) -> tuple[MissingPartition, ...]:
+    def _settle(self, wanted: Iterable[_PartitionTask]) -> tuple[MissingPartition, ...]:
         """Compare the partitions with the newest metadata, which a restored cluster starts from: discard partitions
         that were deleted during the backup. Returns those that exist and could not be read."""
         image, missing = self._metadata.image, list[MissingPartition]()
@@ -232,11 +239,11 @@ class Taking:
 
     # -- partitions --------------------------------------------------------------------------------------------------
 
-    async def _take_states(self, stage: Sequence[_Wanted]) -> None:
+    async def _take_states(self, stage: Sequence[_PartitionTask]) -> None:
         """Read the states of these partitions. Those that cannot be read are tried again for a while, all together;
         then they have a `problem`."""
         now = asyncio.get_running_loop().time
-        left, until = [one for one in stage if not one.problem], now() + PATIENCE_S
+        left, until = [one for one in stage if not one.problem], now() + TIMEOUT_S
         while True:
             for one in left:
                 self.progress.done -= one.is_counted
@@ -250,7 +257,7 @@ class Taking:
                 return
             await asyncio.sleep(STATE_PAUSE_S)
 
-    async def _find_end(self, one: _Wanted) -> None:
+    async def _find_end(self, one: _PartitionTask) -> None:
         one.problem = ""
         try:
             async with asyncio.timeout(END_WITHIN_S):
@@ -263,7 +270,7 @@ class Taking:
         except RaftmqError as error:
             one.problem = error.message
 
-    async def _take_state(self, one: _Wanted) -> None:
+    async def _take_state(self, one: _PartitionTask) -> None:
         """Read the partition's state from any replica that has every record acknowledged so far. The preferred leader
         is asked last."""
         if one.is_gone:
@@ -277,7 +284,7 @@ class Taking:
                 one.problem = ""
                 return
 
-    async def _state_from(self, one: _Wanted, node: NodeId) -> None:
+    async def _state_from(self, one: _PartitionTask, node: NodeId) -> None:
         group, least = one.partition.group, one.end
         file = PartFile(self.directory, group)
         one.tail = one.tail_file = None
@@ -290,7 +297,7 @@ class Taking:
                 case SnapshotHead():
                     head = part
                     log = IncomingSnapshot(Generation(1), head, TopicKind.RECORDS) if head.base else None
-                case SnapshotBase() | SnapshotEntries() if log is not None:
+                case SnapshotSegment() | SnapshotEntries() if log is not None:
                     _checked(log, part)
                 case SnapshotState():
                     rows.extend(part.rows)
@@ -307,7 +314,7 @@ class Taking:
         self._cut_ms = max(self._cut_ms, self.now_ms())
         self.on_progress(self.progress)
 
-    async def _take_log(self, one: _Wanted) -> bool:
+    async def _take_log(self, one: _PartitionTask) -> bool:
         """Copy the log up to the index of the state. Returns whether the state had to be read again."""
         for taken in range(RETAKEN_MAX):
             if one.is_gone or one.problem:
@@ -329,7 +336,7 @@ class Taking:
         one.problem = "it loses its oldest records faster than they can be copied: keep them longer"
         return True
 
-    async def _copy(self, one: _Wanted) -> bool:
+    async def _copy(self, one: _PartitionTask) -> bool:
         """Copy the log. Returns False if its oldest entries were removed since the state was read."""
         head, file = one.head, one.file
         assert head is not None
@@ -344,7 +351,7 @@ class Taking:
         self._finish(one, log)
         return True
 
-    def _finish(self, one: _Wanted, log: IncomingSnapshot) -> None:
+    def _finish(self, one: _PartitionTask, log: IncomingSnapshot) -> None:
         """All of the partition is in its file. Raises DataLoss where its log does not end with its state."""
         head, file = one.head, one.file
         assert head is not None
@@ -361,7 +368,7 @@ class Taking:
         """Whether there is a cut to find. The logs on a disk have no tails."""
         return TRANSACTIONS_TOPIC in self._metadata.image.topics and not isinstance(self.source, DiskSource)
 
-    async def _find_cut(self, wanted: Sequence[_Wanted]) -> bool:
+    async def _find_cut(self, wanted: Sequence[_PartitionTask]) -> bool:
         """Read tails until the cut is final. Returns whether any had to be read. Raises Unavailable."""
         if not self._uses_transactions:
             return False
@@ -377,12 +384,12 @@ class Taking:
                 return True
         raise Unavailable("no consistent cut was found: logs with transactions are truncated faster than they are read")
 
-    def _track(self, wanted: Iterable[_Wanted]) -> None:
+    def _track(self, wanted: Iterable[_PartitionTask]) -> None:
         """Give the cut a tail for each partition that has a state."""
         tails = [self._tail(one) for one in wanted if one.is_readable]
         self._cut.tails = {tail.key: tail for tail in tails}
 
-    def _tail(self, one: _Wanted) -> Tail:
+    def _tail(self, one: _PartitionTask) -> Tail:
         if one.tail is None:
             assert one.head is not None
             assert one.file is not None
@@ -392,7 +399,7 @@ class Taking:
         one.tail.stage = one.stage
         return one.tail
 
-    async def _take_tails(self, stage: Sequence[_Wanted]) -> None:
+    async def _take_tails(self, stage: Sequence[_PartitionTask]) -> None:
         """Read these logs to their present ends. If that fails, as it does if a log was truncated beyond what has been
         read, start over with a new state."""
         await _each(stage, self._find_end, ENDS_AT_ONCE)
@@ -406,7 +413,7 @@ class Taking:
             if one.is_readable:
                 self._tail(one).assume_dependencies()
 
-    async def _copy_tail(self, one: _Wanted) -> bool:
+    async def _copy_tail(self, one: _PartitionTask) -> bool:
         """Copy and replay the entries up to `one.end`. Returns False if they cannot be read."""
         if not one.is_readable:
             return one.is_gone
@@ -430,7 +437,7 @@ class Taking:
             one.tail_file.append([part])
         return True
 
-    def _finish_tails(self, wanted: Iterable[_Wanted]) -> tuple[FileEntry, ...]:
+    def _finish_tails(self, wanted: Iterable[_PartitionTask]) -> tuple[FileEntry, ...]:
         """Keep the tail files that reach into the cut, and remove the others."""
         kept = []
         for one in sorted(wanted, key=lambda one: one.partition.group):
@@ -457,7 +464,7 @@ class Taking:
         self.on_progress(self.progress)
 
 
-def in_stages(image: MetadataImage) -> list[list[_Wanted]]:
+def in_stages(image: MetadataImage) -> list[list[_PartitionTask]]:
     """Sort all partitions into stages, in the order in which the backup reads their states: the consumer groups'
     offsets before the records that the offsets refer to, and a topic before those that get the dead letters of its
     queue groups. Coordinators of transactions come last, so that they know every producer that the others show."""
@@ -468,7 +475,7 @@ def in_stages(image: MetadataImage) -> list[list[_Wanted]]:
     last = max(stage.values(), default=0) + 1
     stage |= {name: last for name, topic in image.topics.items() if topic.kind is TopicKind.TRANSACTIONS}
     return [
-        [_Wanted(image.topics[name], partition, number) for name in sorted(stage) if stage[name] == number
+        [_PartitionTask(image.topics[name], partition, number) for name in sorted(stage) if stage[name] == number
          for partition in image.topics[name].partitions]
         for number in range(max(stage.values(), default=-1) + 1)
     ]  # fmt: skip
@@ -504,13 +511,15 @@ def _hops_of_dead_letters(image: MetadataImage) -> Counter[str]:
     return hops
 
 
-def _with_added(image: MetadataImage, taken: Sequence[_Wanted], *, with_new_topics: bool) -> list[list[_Wanted]]:
+def _with_added(
+    image: MetadataImage, taken: Sequence[_PartitionTask], *, with_new_topics: bool
+) -> list[list[_PartitionTask]]:
     """Return what must be read next: the partitions that were added during the backup, and everything in later stages,
     except for transaction coordinators, which the cut keeps up to date. Topics that were created during the backup stay
     out, unless `with_new_topics` is set. The result is empty if there are no new partitions."""
     known = {one.partition.group: one for one in taken}
     topics = {one.topic.topic_id for one in taken}
-    stages: list[list[_Wanted]] = []
+    stages: list[list[_PartitionTask]] = []
     for stage in in_stages(image):
         is_later = any(stages)
         stages.append([])
@@ -524,11 +533,11 @@ def _with_added(image: MetadataImage, taken: Sequence[_Wanted], *, with_new_topi
     return [stage for stage in stages if stage]
 
 
-def _has_all_coordinators(wanted: Iterable[_Wanted]) -> bool:
+def _has_all_coordinators(wanted: Iterable[_PartitionTask]) -> bool:
     return all(one.is_readable for one in wanted if one.topic.kind is TopicKind.TRANSACTIONS)
 
 
-def _entries(wanted: Iterable[_Wanted]) -> list[FileEntry]:
+def _entries(wanted: Iterable[_PartitionTask]) -> list[FileEntry]:
     return sorted(
         (partition.entry for partition in wanted if partition.entry is not None), key=lambda entry: entry.group
     )
@@ -551,12 +560,12 @@ def _checked(log: IncomingSnapshot, part: SnapshotPart) -> None:
 
 
 async def _each(
-    stage: Sequence[_Wanted], work: Callable[[_Wanted], Awaitable[object]], at_once: int = AT_ONCE
+    stage: Sequence[_PartitionTask], work: Callable[[_PartitionTask], Awaitable[object]], at_once: int = AT_ONCE
 ) -> list[object]:
     """Call `work` for each partition of `stage`, `at_once` in parallel. The first error cancels the others."""
     room = asyncio.Semaphore(at_once)
 
-    async def worked(partition: _Wanted) -> object:
+    async def worked(partition: _PartitionTask) -> object:
         async with room:
             return await work(partition)
 

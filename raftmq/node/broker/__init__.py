@@ -24,7 +24,7 @@ from raftmq.node.broker.exchanges import ExchangeService, PublishMethod, Routing
 from raftmq.node.broker.group_admin import GroupAdminService
 from raftmq.node.broker.groups import GroupService
 from raftmq.node.broker.monitoring.activity import Activity
-from raftmq.node.broker.monitoring.dead_letters import LetterMethods
+from raftmq.node.broker.monitoring.dead_letters import DeadLetterMethods
 from raftmq.node.broker.monitoring.searching import SearchMethods
 from raftmq.node.broker.monitoring.service import MonitoringService
 from raftmq.node.broker.operations import BackupService, OperationService
@@ -67,40 +67,42 @@ def assemble(
     activity: Activity | None = None,
 ) -> CallDispatcher:
     """All methods of a node: for ``ClientServer``, and for what other nodes hand on."""
-    host, cluster, around = view.host, view.cluster, around or Surroundings()
-    authenticator = Authenticator(lambda: cluster.image.users, cluster.cluster_id, around.tokens, seeds=around.seeds)
-    admission = Admission(authorizer, is_closed=not around.is_open, rehearsal=around.rehearsal)
-    calls = CallDispatcher(host, cluster, forwarder, rng, admission, authenticator)
-    view.transactions = TransactionClient(view, calls)
-    publishing = PublishMethod(view, calls, RoutingCounts() if routed is None else routed)
+    local_partitions, controller, around = view.local_partitions, view.controller, around or Surroundings()
+    authenticator = Authenticator(
+        lambda: controller.image.users, controller.cluster_id, around.tokens, seeds=around.seeds
+    )
+    admission = Admission(authorizer, is_closed=not around.is_open, acl_dry_run=around.acl_dry_run)
+    dispatcher = CallDispatcher(local_partitions, controller, forwarder, rng, admission, authenticator)
+    view.transactions = TransactionClient(view, dispatcher)
+    publishing = PublishMethod(view, dispatcher, RoutingCounts() if routed is None else routed)
     groups, queue_groups = GroupService(view, coordinator), QueueGroupMethods(view)
-    nodes = OtherNodes(cluster.node_id, around.others, around.accepts)
-    activity = activity or Activity(host, cluster, coordinator, clock)
+    nodes = OtherNodes(controller.node_id, around.others, around.accepts)
+    activity = activity or Activity(local_partitions, controller, coordinator, clock)
     entries: dict[str, MethodHandler | StreamHandler] = {
-        **BrokerService(view, facts, clock, calls).entries(),
-        **AdminService(view, calls).entries(),
+        **BrokerService(view, facts, clock, dispatcher).entries(),
+        **AdminService(view, dispatcher).entries(),
         **ClusterService(view, store, nodes, around).entries(),
         **OperationService(view, operations, recovery).entries(),
         **queue_groups.entries(),
         **SettleMethods(view, queue_groups).entries(),
         **QueueAdminMethods(view, queue_groups).entries(),
-        **ReceiveMethod(view, queue_groups, calls, rng).entries(),
-        **TemporaryQueueMethod(view, calls).entries(),
+        **ReceiveMethod(view, queue_groups, dispatcher, rng).entries(),
+        **TemporaryQueueMethod(view, dispatcher).entries(),
         "Queue.Work": StreamHandler(serve_work),
-        **ExchangeService(view, publishing, calls).entries(),
+        **ExchangeService(view, publishing, dispatcher).entries(),
         **groups.entries(),
-        **PollMethod(view, calls, rng).entries(),
+        **PollMethod(view, dispatcher, rng).entries(),
         **BackupService(view, copies).entries(),
-        **MonitoringService(view, activity, nodes, calls, copies, clock).entries(),
-        **SearchMethods(view, calls).entries(),
-        **LetterMethods(view, calls, queue_groups).entries(),
-        **PlanService(view, nodes, calls).entries(),
+        **MonitoringService(view, activity, nodes, dispatcher, copies, clock).entries(),
+        **SearchMethods(view, dispatcher).entries(),
+        **DeadLetterMethods(view, dispatcher, queue_groups).entries(),
+        **PlanService(view, nodes, dispatcher).entries(),
         **AccessService(view, authenticator, authorizer, around.security.authorities).entries(),
-        **GroupAdminService(view, calls, groups, coordinator, clock).entries(),
-        **TransactionService(view, calls, transactions, authorizer).entries(),
+        **GroupAdminService(view, dispatcher, groups, coordinator, clock).entries(),
+        **TransactionService(view, dispatcher, transactions, authorizer).entries(),
     }
-    calls.set_methods(entries)
-    return calls
+    dispatcher.set_methods(entries)
+    return dispatcher
 
 
 __all__ = [

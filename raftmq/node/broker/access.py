@@ -93,7 +93,7 @@ class AccessService:
         first = await _next(requests)
         await self._view.until_replayed(CallContext.starting(DECISION_LIMIT_MS, stream.caller))
         # A user who was added a moment ago, through another node, can sign in here at once.
-        await self._view.cluster.catch_up(CATCH_UP_MS)
+        await self._view.controller.catch_up(CATCH_UP_MS)
         if first.mechanism == BY_CERTIFICATE:
             data, signed_in = await self._by_certificate(requests, stream)
         else:
@@ -114,8 +114,8 @@ class AccessService:
         await stream.send(access_pb2.LoginResponse(data=challenge.encode()))
         shown = (await _next(requests)).data
         name, until_s = check_assertion(shown, authorities, challenge)
-        if not self._view.cluster.image.users.secret:  # no user was ever added
-            await self._view.cluster.ensure_secret(DECISION_LIMIT_MS)
+        if not self._view.controller.image.users.secret:  # no user was ever added
+            await self._view.controller.ensure_secret(DECISION_LIMIT_MS)
         return b"", self._authenticator.sign_in(SessionKind.CERTIFICATE, name, until_s=until_s)
 
     async def logout(self, request: access_pb2.LogoutRequest, context: CallContext) -> access_pb2.LogoutResponse:
@@ -152,7 +152,7 @@ class AccessService:
         self, _request: access_pb2.ListUsersRequest, context: CallContext
     ) -> access_pb2.ListUsersResponse:
         await self._view.until_replayed(context)
-        users = [access_pb2.User(name=name) for name in self._view.cluster.image.users.names()]
+        users = [access_pb2.User(name=name) for name in self._view.controller.image.users.names()]
         return access_pb2.ListUsersResponse(header=self._view.controller_header(), users=users)
 
     # -- access keys -------------------------------------------------------------------------------------------------
@@ -181,7 +181,7 @@ class AccessService:
     ) -> access_pb2.ListAccessKeysResponse:
         await self._view.until_replayed(context)
         seeds = list(await self._authenticator.seeds.by_name())
-        keys = (key for key in self._view.cluster.image.users.keys.values() if request.user in ("", key.user))
+        keys = (key for key in self._view.controller.image.users.keys.values() if request.user in ("", key.user))
         listed = [_key_info(key, seeds) for key in sorted(keys, key=attrgetter("user", "wall_ms", "key_id"))]
         return access_pb2.ListAccessKeysResponse(header=self._view.controller_header(), keys=listed)
 
@@ -201,7 +201,7 @@ class AccessService:
 
     def _present(self, wanted: Sequence[Rule]) -> list[rules_pb2.AccessRule]:
         """The rules that there are for the same users and names."""
-        users = self._view.cluster.image.rules
+        users = self._view.controller.image.rules
         keys = dict.fromkeys(rule.key for rule in wanted)
         found = (users[user].by_name.get((resource, name)) for user, resource, name in keys if user in users)
         return [rule_to_proto(rule) for rule in found if rule is not None]
@@ -210,7 +210,7 @@ class AccessService:
         self, request: rules_pb2.ListRulesRequest, context: CallContext
     ) -> rules_pb2.ListRulesResponse:
         await self._view.until_replayed(context)
-        authorizer, rules = self._authorizer, all_rules(self._view.cluster.image.rules)
+        authorizer, rules = self._authorizer, all_rules(self._view.controller.image.rules)
         return rules_pb2.ListRulesResponse(
             header=self._view.controller_header(),
             rules=[rule_to_proto(rule) for rule in rules if not request.user or rule.user in (request.user, EVERYONE)],

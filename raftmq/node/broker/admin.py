@@ -31,9 +31,9 @@ SIDE_BY_SIDE = 64
 
 
 class AdminService:
-    def __init__(self, view: MetadataView, calls: CallDispatcher) -> None:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
 
     def entries(self) -> dict[str, MethodHandler]:
         create = by_controller(self.create_topic, _timeout_ms, name="topic")
@@ -60,7 +60,7 @@ class AdminService:
     ) -> admin_pb2.CreateTopicResponse:
         settings: dict[str, Any] = TOPIC_SETTINGS.given(request)
         groups = _queue_groups(request)
-        topic = await self._view.cluster.create_topic(
+        topic = await self._view.controller.create_topic(
             CreateTopic(
                 request.name, request.partitions, request.replication_factor, TopicSettings(**settings), groups,
                 request.leader_node_id,
@@ -71,7 +71,7 @@ class AdminService:
         return admin_pb2.CreateTopicResponse(
             header=self._view.controller_header(),
             topic=self._view.topic_info(topic),
-            metadata_version=self._view.cluster.image.version,
+            metadata_version=self._view.controller.image.version,
         )
 
     async def create_topics(
@@ -98,9 +98,9 @@ class AdminService:
 
     async def _result(self, request: admin_pb2.CreateTopicRequest, context: CallContext) -> admin_pb2.CreateTopicResult:
         """What became of one topic among several. Raises nothing."""
-        call = self._calls.call(CREATE_TOPIC, request, context)
-        if self._calls.authorizer is not None:
-            call = self._calls.authorizer.noted(CREATE_TOPIC, request, context.caller, call)
+        call = self._dispatcher.call(CREATE_TOPIC, request, context)
+        if self._dispatcher.authorizer is not None:
+            call = self._dispatcher.authorizer.noted(CREATE_TOPIC, request, context.caller, call)
         try:
             return admin_pb2.CreateTopicResult(topic=(await call).topic)
         except Exception as error:  # noqa: BLE001  of one topic; the others have results of their own
@@ -116,7 +116,7 @@ class AdminService:
             request.replication_factor if request.HasField("replication_factor") else None,
             request.expected_version,
         )
-        topic = await self._view.cluster.alter_topic(
+        topic = await self._view.controller.alter_topic(
             alteration, context.within(_alter_limit_ms(request)), validate_only=request.validate_only
         )
         return admin_pb2.AlterTopicResponse(header=self._view.controller_header(), topic=self._view.topic_info(topic))
@@ -124,8 +124,8 @@ class AdminService:
     async def delete_topic(
         self, request: admin_pb2.DeleteTopicRequest, context: CallContext
     ) -> admin_pb2.DeleteTopicResponse:
-        await self._view.cluster.delete_topic(request.name, context.within(DECISION_LIMIT_MS))
-        version = self._view.cluster.image.version
+        await self._view.controller.delete_topic(request.name, context.within(DECISION_LIMIT_MS))
+        version = self._view.controller.image.version
         return admin_pb2.DeleteTopicResponse(header=self._view.controller_header(), metadata_version=version)
 
     async def list_topics(
@@ -138,19 +138,19 @@ class AdminService:
 
     def _touch_target(self, request: admin_pb2.DescribeTopicRequest) -> Target | None:
         """Any node answers, but a topic that may be deleted for being unused is touched where that is decided."""
-        topic = self._view.cluster.image.topics.get(request.name) if request.touch else None
-        if topic is None or not topic.settings.unused_ms or self._view.cluster.controller() is None:
+        topic = self._view.controller.image.topics.get(request.name) if request.touch else None
+        if topic is None or not topic.settings.unused_ms or self._view.controller.controller() is None:
             return None
         return Target(CONTROLLER_GROUP, DECISION_LIMIT_MS)
 
     async def _touch(self, name: str, context: CallContext) -> None:
         """The controller's leader touches in turn with its decisions: a deletion comes before, and is then seen, or
         knows of it. A quorum confirms the leader afterwards, because the next one begins all times anew."""
-        readers = self._calls.readers
+        readers = self._dispatcher.readers
         readers.used(name)
-        if name in readers.last_ms and self._view.host.leads(CONTROLLER_GROUP):
+        if name in readers.last_ms and self._view.local_partitions.leads(CONTROLLER_GROUP):
             await self._view.decide(lambda _: (), context)
-            await self._view.host.barrier(CONTROLLER_GROUP, context.within(DECISION_LIMIT_MS))
+            await self._view.local_partitions.barrier(CONTROLLER_GROUP, context.within(DECISION_LIMIT_MS))
 
     async def describe_topic(
         self, request: admin_pb2.DescribeTopicRequest, context: CallContext
@@ -172,7 +172,7 @@ class AdminService:
         """Of a partition that is led here."""
         group = self._view.partition(self._view.topic(request.topic), request.partition).group
         timeout_ms = context.within(_timeout_ms(request))
-        bounds = await self._view.host.delete_records(group, Offset(request.before_offset), timeout_ms)
+        bounds = await self._view.local_partitions.delete_records(group, Offset(request.before_offset), timeout_ms)
         header = self._view.header(group, bounds.term)
         return admin_pb2.DeleteRecordsResponse(header=header, log_start_offset=bounds.log_start_offset)
 
@@ -196,7 +196,7 @@ class AdminService:
         self, _request: admin_pb2.ListQuotasRequest, context: CallContext
     ) -> admin_pb2.ListQuotasResponse:
         await self._view.until_replayed(context)
-        quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.cluster.image.quotas.items())]
+        quotas = [admin_pb2.Quota(**asdict(quota)) for _, quota in sorted(self._view.controller.image.quotas.items())]
         return admin_pb2.ListQuotasResponse(header=self._view.controller_header(), quotas=quotas)
 
 

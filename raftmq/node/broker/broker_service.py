@@ -27,7 +27,7 @@ from raftmq.node.broker.produce import ProduceMethod, produce_stream
 from raftmq.node.broker.produce_once import ProduceOnce
 from raftmq.node.broker.view import NOBODY, MetadataView
 from raftmq.node.interfaces import Clock
-from raftmq.node.replica.reading import Sight
+from raftmq.node.replica.reading import Visibility
 from raftmq.v1 import broker_pb2
 from raftmq.version import __version__
 
@@ -107,8 +107,8 @@ class Offsets:
     async def _bounds(
         self, partition: PartitionRecord, at_ms: int | None, position: int | None, context: CallContext
     ) -> broker_pb2.PartitionOffsets:
-        bounds = await self._view.host.bounds(partition.group, context.within(LIMIT_MS))
-        offset_at = None if at_ms is None else await self._view.host.offset_at(partition.group, at_ms)
+        bounds = await self._view.local_partitions.bounds(partition.group, context.within(LIMIT_MS))
+        offset_at = None if at_ms is None else await self._view.local_partitions.offset_at(partition.group, at_ms)
         offsets = broker_pb2.PartitionOffsets(
             partition=partition.partition,
             log_start_offset=bounds.log_start_offset,
@@ -119,7 +119,9 @@ class Offsets:
             last_stable_offset=bounds.last_stable_offset,
         )
         if position is not None and (first := max(position, bounds.log_start_offset)) < bounds.high_watermark:
-            fetched = await self._view.host.fetch(partition.group, Offset(first), 1, 1, 0, Sight.ALL, is_traffic=False)
+            fetched = await self._view.local_partitions.fetch(
+                partition.group, Offset(first), 1, 1, 0, Visibility.ALL, is_traffic=False
+            )
             for row in fetched.batches[:1]:
                 offsets.position_appended_at.FromMilliseconds(row.wall_ms)
         return offsets
@@ -164,7 +166,7 @@ class Producers:
         )
 
     async def _new(self, count: int, context: CallContext) -> broker_pb2.InitProducerResponse:
-        first = await self._view.cluster.producer_ids.allocate(count, context.within(LIMIT_MS))
+        first = await self._view.controller.producer_ids.allocate(count, context.within(LIMIT_MS))
         return broker_pb2.InitProducerResponse(header=self._view.controller_header(), producer_id=first, count=count)
 
     def describe_target(self, request: broker_pb2.DescribeProducersRequest) -> FanOut:
@@ -219,12 +221,12 @@ class Producers:
         self, partition: PartitionRecord, page: _Page, context: CallContext
     ) -> broker_pb2.PartitionProducers:
         """What the leader, which is this node, knows once a quorum has confirmed it. One more than fits on the page."""
-        bounds = await self._view.host.bounds(partition.group, context.within(LIMIT_MS))
-        group = self._view.host.replicas.group(partition.group)
-        if group is None:
+        bounds = await self._view.local_partitions.bounds(partition.group, context.within(LIMIT_MS))
+        replica = self._view.local_partitions.replicas.group(partition.group)
+        if replica is None:
             raise NotLeader("this node has no replica of the partition any more")
-        assert isinstance(group.machine, PartitionMachine), "a topic's partitions hold records"
-        remembered, machine = group.machine.producers, group.machine
+        assert isinstance(replica.machine, PartitionMachine), "a topic's partitions hold records"
+        remembered, machine = replica.machine.producers, replica.machine
         answer = broker_pb2.PartitionProducers(partition=partition.partition, leader_epoch=bounds.term)
         for producer, state in page.of_partition(partition.partition, machine):
             info = answer.producers.add(producer_id=producer, producer_epoch=state.epoch)
@@ -315,12 +317,12 @@ class ServerFacts:
 
 
 class BrokerService:
-    def __init__(self, view: MetadataView, facts: ServerFacts, clock: Clock, calls: CallDispatcher) -> None:
+    def __init__(self, view: MetadataView, facts: ServerFacts, clock: Clock, dispatcher: CallDispatcher) -> None:
         self._view = view
         self._clock = clock
         self._facts = facts
         self._producing = ProduceMethod(view, facts.produce_timeout_ms)
-        self._once = ProduceOnce(self._producing, view, calls, clock)
+        self._once = ProduceOnce(self._producing, view, dispatcher, clock)
         self._fetching = FetchMethod(view)
         self._offsets = Offsets(view)
         self._producers = Producers(view)
@@ -350,12 +352,12 @@ class BrokerService:
     ) -> broker_pb2.GetMetadataResponse:
         """A topic that is asked for by name and not known here is left out."""
         await self._view.until_replayed(context)
-        image = self._view.cluster.image
+        image = self._view.controller.image
         if request.topics:
             names = sorted({name for name in request.topics if name in image.topics})
         else:
             names = sorted(name for name, topic in image.topics.items() if topic.kind is TopicKind.RECORDS)
-        controller, _ = self._view.cluster.controller() or NOBODY
+        controller, _ = self._view.controller.controller() or NOBODY
         return broker_pb2.GetMetadataResponse(
             header=self._view.controller_header(),
             nodes=self._view.nodes(),

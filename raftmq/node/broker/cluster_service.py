@@ -23,7 +23,7 @@ from raftmq.core.raft.types import Role
 from raftmq.errors import InvalidArgument, UnknownNode
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, AtNode, MethodHandler, Target, by_controller
-from raftmq.node.broker.security.acl_dry_run import Rehearsal
+from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.quotas import Quotas
 from raftmq.node.broker.view import NOBODY, MetadataView, node_info
 from raftmq.node.interfaces import DiskLevel, StorageError, Store
@@ -55,7 +55,7 @@ class Surroundings:
     is_open: bool = True
     """Clients need neither a user nor a certificate."""
     enforces_permissions: bool = False
-    rehearsal: Rehearsal | None = None
+    acl_dry_run: AclDryRun | None = None
     """What permissions would refuse; None: they are enforced, or callers have no names."""
     security: Security = PLAIN_TEXT
     """How this node's ports are secured."""
@@ -104,20 +104,20 @@ def removed_nodes(image: MetadataImage) -> list[NodeId]:
     return sorted({replica.node for replica in image.removed} - known)
 
 
-def chain_at(group: Replica, index: LogIndex, store: Store) -> bytes | None:
+def chain_at(replica: Replica, index: LogIndex, store: Store) -> bytes | None:
     """The chain hash up to `index`; None where the log no longer, or not yet, reaches there.
 
     Reads one row from disk where the entry is not in memory: call it off the event loop.
     """
-    if index == group.row.raft_start - 1:
-        return group.row.anchor.chain
-    entry = group.entry(index)
+    if index == replica.row.raft_start - 1:
+        return replica.row.anchor.chain
+    entry = replica.entry(index)
     if entry is not None:
         return entry.chain
-    if index < group.row.raft_start:
+    if index < replica.row.raft_start:
         return None
     try:
-        return store.read_entries(group.generation, index, index, 1)[0].chain
+        return store.read_entries(replica.generation, index, index, 1)[0].chain
     except StorageError:
         # The replica may have been dropped or truncated meanwhile; damage is the pump's to find, and to act upon.
         return None
@@ -200,43 +200,43 @@ class ClusterService:
     ) -> cluster_pb2.DescribeClusterResponse:
         """As this node sees it: an operator needs an answer most when there is no leader to ask."""
         view = self._view
-        controller, controller_epoch = view.cluster.controller() or NOBODY
+        controller, controller_epoch = view.controller.controller() or NOBODY
         led, held = self._loads()
-        controllers = view.host.replicas.group(CONTROLLER_GROUP)
+        controllers = view.local_partitions.replicas.group(CONTROLLER_GROUP)
         voters = set() if controllers is None else {voter.node for voter in controllers.voters()}
         nodes = [
             self._node(node, led[node_id], held[node_id], node_id in voters)
-            for node_id, node in sorted(view.cluster.image.nodes.items())
+            for node_id, node in sorted(view.controller.image.nodes.items())
         ]
         return cluster_pb2.DescribeClusterResponse(
             header=view.controller_header(),
-            cluster_name=view.cluster.cluster_name,
+            cluster_name=view.controller.cluster_name,
             nodes=nodes,
             controller_node_id=controller,
             controller_epoch=controller_epoch,
             topics=() if request.without_topics else view.topics(include_internal=True),
             version=self._version(),
             view=self._own_view(),
-            removed_node_ids=removed_nodes(view.cluster.image),
+            removed_node_ids=removed_nodes(view.controller.image),
         )
 
     def _own_view(self) -> cluster_pb2.NodeView:
         """What only this node can know."""
-        around, cluster = self._around, self._view.cluster
-        rehearsal = around.rehearsal
-        gone, expires_s = removed_nodes(cluster.image), around.security.expires_s()
+        around, controller = self._around, self._view.controller
+        acl_dry_run = around.acl_dry_run
+        gone, expires_s = removed_nodes(controller.image), around.security.expires_s()
         return cluster_pb2.NodeView(
             software_version=__version__,
             links=[
                 cluster_pb2.NodeLink(
                     node_id=node,
                     connected=around.is_connected(node),
-                    heard=cluster.node_silence_ms(node) < around.heard_within_ms,
+                    heard=controller.node_silence_ms(node) < around.heard_within_ms,
                 )
                 for node in sorted(around.others())
                 if node not in gone
             ],
-            metadata_index=cluster.image.version,
+            metadata_index=controller.image.version,
             unready=around.unready(),
             restraints=around.restraints(),
             open=around.is_open,
@@ -244,15 +244,15 @@ class ClusterService:
             accepts_both=around.security.accepts_both,
             plain_text_clients=around.plain_text_clients(),
             enforces_permissions=around.enforces_permissions,
-            suspect=any(group.row.suspect for group in self._view.host.replicas.groups.values()),
-            missing_rules=() if rehearsal is None else map(rule_to_proto, rehearsal.missing_rules()),
-            nameless_clients=() if rehearsal is None else rehearsal.nameless(),
+            suspect=any(replica.row.suspect for replica in self._view.local_partitions.replicas.groups.values()),
+            missing_rules=() if acl_dry_run is None else map(rule_to_proto, acl_dry_run.missing_rules()),
+            nameless_clients=() if acl_dry_run is None else acl_dry_run.nameless(),
             slow_sync_ms=around.slow_sync_ms(),
-            time_ms=self._view.host.wall_ms(),
+            time_ms=self._view.local_partitions.wall_ms(),
         )
 
     def _version(self) -> cluster_pb2.ClusterVersion:
-        standing, hold = self._view.cluster.version_standing(), self._view.cluster.upgrade.hold()
+        standing, hold = self._view.controller.version_standing(), self._view.controller.upgrade.hold()
         version = cluster_pb2.ClusterVersion(
             version=standing.version,
             newest=standing.newest,
@@ -271,7 +271,7 @@ class ClusterService:
         self, request: cluster_pb2.RaiseClusterVersionRequest, context: CallContext
     ) -> cluster_pb2.RaiseClusterVersionResponse:
         """What was held back so that nodes could be put back is used from now on."""
-        await self._view.cluster.upgrade.finish(
+        await self._view.controller.upgrade.finish(
             request.version, context.within(DECISION_LIMIT_MS), validate_only=request.validate_only
         )
         return cluster_pb2.RaiseClusterVersionResponse(header=self._view.controller_header(), version=self._version())
@@ -280,10 +280,10 @@ class ClusterService:
         """(partitions led, replicas held) by node."""
         led: Counter[NodeId] = Counter()
         held: Counter[NodeId] = Counter()
-        for topic in self._view.cluster.image.topics.values():
+        for topic in self._view.controller.image.topics.values():
             for partition in topic.partitions:
                 held.update(replica.node for replica in partition.replicas)
-                leader = self._view.host.leader_of(partition.group)
+                leader = self._view.local_partitions.leader_of(partition.group)
                 if leader is not None:
                     led[leader[0]] += 1
         return led, held
@@ -298,9 +298,9 @@ class ClusterService:
             leaving=node.leaving,
             max_cluster_version=node.max_cluster_version,
         )
-        silence_ms = self._view.cluster.node_silence_ms(node.id.node)
+        silence_ms = self._view.controller.node_silence_ms(node.id.node)
         if silence_ms < SILENCE_MAX_MS:
-            described.disk_level = _DISK_LEVELS[self._view.host.disk_of(node.id.node)]
+            described.disk_level = _DISK_LEVELS[self._view.local_partitions.disk_of(node.id.node)]
             described.last_heard.FromMilliseconds(silence_ms)
         return described
 
@@ -313,25 +313,25 @@ class ClusterService:
         return cluster_pb2.ListReplicasResponse(header=self._view.controller_header(), replicas=states)
 
     def _wanted(self, request: cluster_pb2.ListReplicasRequest) -> list[Replica]:
-        image = self._view.cluster.image
-        groups = [group for _, group in sorted(self._view.host.replicas.groups.items())]
+        image = self._view.controller.image
+        groups = [group for _, group in sorted(self._view.local_partitions.replicas.groups.items())]
         if not request.topics:
             return groups
         wanted = {group_id for name in request.topics for group_id in _groups_of(name, image)}
         return [group for group in groups if group.id in wanted]
 
-    async def _state(self, group: Replica, at: LogIndex) -> cluster_pb2.ReplicaState:
+    async def _state(self, replica: Replica, at: LogIndex) -> cluster_pb2.ReplicaState:
         """The controller's group, and a replica whose topic is gone, has no topic name."""
-        status, peers = group.node.status(), {}
+        status, peers = replica.node.status(), {}
         if status.role is Role.LEADER:
             peers = {member.node: peer for member, peer in sorted(status.peers.items())}
-        topic, partition = self._view.cluster.image.groups.get(group.id, ("", 0))
-        leadership = self._view.host.replicas.leadership(group.id)
+        topic, partition = self._view.controller.image.groups.get(replica.id, ("", 0))
+        leadership = self._view.local_partitions.replicas.leadership(replica.id)
         in_sync = () if leadership is None else leadership.announced or ()
         state = cluster_pb2.ReplicaState(
             topic=topic,
             partition=partition,
-            group_id=group.id,
+            group_id=replica.id,
             role=status.role.value,
             term=status.term,
             leader_node_id=0 if status.leader is None else status.leader.node,
@@ -339,16 +339,16 @@ class ClusterService:
             persisted_index=status.persisted_index,
             commit_index=status.commit_index,
             applied_index=status.applied_index,
-            log_start_offset=group.machine.log_start_offset,
-            log_end_offset=group.end_offset,
-            high_watermark=group.machine.next_offset,
+            log_start_offset=replica.machine.log_start_offset,
+            log_end_offset=replica.end_offset,
+            high_watermark=replica.machine.next_offset,
             suspect=status.suspect,
             in_sync=sorted(member.node for member in in_sync),
-            log_bytes=group.stored_bytes,
+            log_bytes=replica.stored_bytes,
             lag={node: max(0, status.last_index - peer.match_index) for node, peer in peers.items()},
         )
-        index = at if 0 < at <= group.node.last_index else group.node.commit_index
-        chain = await asyncio.to_thread(chain_at, group, index, self._store)
+        index = at if 0 < at <= replica.node.last_index else replica.node.commit_index
+        chain = await asyncio.to_thread(chain_at, replica, index, self._store)
         if chain is not None:
             state.chain_hash, state.chain_index = chain, index
         return state
@@ -356,7 +356,7 @@ class ClusterService:
     # -- TransferLeader --------------------------------------------------------------------------------------------
 
     def _transfer_target(self, request: cluster_pb2.TransferLeaderRequest) -> Target:
-        if request.to_node_id and NodeId(request.to_node_id) not in self._view.cluster.image.nodes:
+        if request.to_node_id and NodeId(request.to_node_id) not in self._view.controller.image.nodes:
             raise UnknownNode(f"there is no node {request.to_node_id}", field="to_node_id")
         return Target(self._group_of(request), TRANSFER_LIMIT_MS)
 
@@ -372,7 +372,7 @@ class ClusterService:
     ) -> cluster_pb2.TransferLeaderResponse:
         """Begin it: leadership is there when the new leader says so."""
         group = self._group_of(request)
-        self._view.host.transfer(group, NodeId(request.to_node_id) if request.to_node_id else None)
+        self._view.local_partitions.transfer(group, NodeId(request.to_node_id) if request.to_node_id else None)
         return cluster_pb2.TransferLeaderResponse(header=self._view.header(group))
 
 

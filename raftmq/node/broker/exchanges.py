@@ -100,12 +100,12 @@ class RoutingCounts:
 class PublishMethod:
     """The method Publish, and what it has in common with TraceRoute."""
 
-    def __init__(self, view: MetadataView, calls: CallDispatcher, counts: RoutingCounts) -> None:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher, counts: RoutingCounts) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._counts = counts
         self._router = Router({})
-        self._turns = RoundRobin(view.host)
+        self._turns = RoundRobin(view.local_partitions)
         """Of batches without key and message id."""
 
     async def publish(
@@ -146,27 +146,27 @@ class PublishMethod:
         await self._view.until_replayed(context)
         await self._until_version(request.min_metadata_version, context)
         headers = [(header.name, header.value) for header in request.headers]
-        patience = self._calls.patience(context)
+        leader_retry = self._dispatcher.leader_retry(context)
         while True:
-            image = self._view.cluster.image
+            image = self._view.controller.image
             if image.exchanges is not self._router.exchanges:
                 self._router = Router(image.exchanges, self._router)
             try:
                 route = self._router.route(request.exchange, request.routing_key, headers)
             except UnknownExchange as error:
                 # It may have been declared through another node a moment ago.
-                if self._view.host.leads(CONTROLLER_GROUP):
+                if self._view.local_partitions.leads(CONTROLLER_GROUP):
                     raise
-                await patience.wait_after(error, UNKNOWN_NAME_WAIT_MS)
+                await leader_retry.wait_after(error, UNKNOWN_NAME_WAIT_MS)
             else:
                 return route.unless_refused(), image.version
 
     async def _until_version(self, version: int, context: CallContext) -> None:
-        patience = self._calls.patience(context)
-        while self._view.cluster.image.version < version:
-            known = self._view.cluster.image.version
+        leader_retry = self._dispatcher.leader_retry(context)
+        while self._view.controller.image.version < version:
+            known = self._view.controller.image.version
             error = NotReady(f"this node knows version {known} of the metadata so far", field="min_metadata_version")
-            await patience.wait_after(error, VERSION_WAIT_MS)
+            await leader_retry.wait_after(error, VERSION_WAIT_MS)
 
     async def _append(
         self, topic: str, request: exchanges_pb2.PublishRequest, context: CallContext
@@ -175,7 +175,7 @@ class PublishMethod:
         result = exchanges_pb2.TopicResult(topic=topic)
         try:
             produce = self._produce(topic, request)
-            answer: broker_pb2.ProduceResponse = await self._calls.call(PRODUCE, produce, context)
+            answer: broker_pb2.ProduceResponse = await self._dispatcher.call(PRODUCE, produce, context)
         except Exception as error:  # noqa: BLE001  of one topic; the others have results of their own
             result.error.CopyFrom(told(PUBLISH, error))
             return result
@@ -184,9 +184,9 @@ class PublishMethod:
             partition.receipt.CopyFrom(answer.receipt)
             return result
         result.partitions.extend(answer.results)
-        refusal = next((result.error for result in answer.results if result.HasField("error")), None)
-        if refusal is not None:
-            result.error.CopyFrom(refusal)
+        rejection = next((result.error for result in answer.results if result.HasField("error")), None)
+        if rejection is not None:
+            result.error.CopyFrom(rejection)
             result.error.detail.outcome = types_pb2.OUTCOME_UNKNOWN  # of the whole: other parts are there
         return result
 
@@ -277,9 +277,9 @@ Changed = TypeVar(
 
 
 class ExchangeService:
-    def __init__(self, view: MetadataView, publishing: PublishMethod, calls: CallDispatcher) -> None:
+    def __init__(self, view: MetadataView, publishing: PublishMethod, dispatcher: CallDispatcher) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._publishing = publishing
 
     def entries(self) -> dict[str, MethodHandler]:
@@ -318,7 +318,7 @@ class ExchangeService:
     async def delete_exchange(
         self, request: exchanges_pb2.DeleteExchangeRequest, context: CallContext
     ) -> exchanges_pb2.DeleteExchangeResponse:
-        names = partial(self._calls.sees(context.caller), Resource.EXCHANGE)
+        names = partial(self._dispatcher.sees(context.caller), Resource.EXCHANGE)
         image = await self._decide(
             lambda image: decisions.delete_exchange(image, request.name, force=request.force, names=names), context
         )
@@ -351,7 +351,7 @@ class ExchangeService:
         self, request: exchanges_pb2.ListExchangesRequest, context: CallContext
     ) -> exchanges_pb2.ListExchangesResponse:
         await self._view.until_replayed(context)
-        image = self._view.cluster.image
+        image = self._view.controller.image
         names = {name for name in request.names if name in image.exchanges} if request.names else image.exchanges.keys()
         header = self._view.controller_header()
         response = exchanges_pb2.ListExchangesResponse(header=header, metadata_version=image.version)
@@ -376,9 +376,9 @@ class ExchangeService:
     async def _decide(self, decide: Decide, context: CallContext, *, validate_only: bool = False) -> MetadataImage:
         """The image with what was decided; `validate_only`: as it would be."""
         if validate_only:
-            return self._view.cluster.preview(decide)
+            return self._view.controller.preview(decide)
         await self._view.decide(decide, context)
-        return self._view.cluster.image
+        return self._view.controller.image
 
 
 def _kind_of(request: exchanges_pb2.DeclareExchangeRequest) -> ExchangeKind:

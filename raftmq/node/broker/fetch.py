@@ -32,7 +32,7 @@ from raftmq.node.broker.dispatch.methods import Responders, Target
 from raftmq.node.broker.dispatch.streams import Credit, Stream
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.interfaces import BatchRow
-from raftmq.node.replica.reading import Sight
+from raftmq.node.replica.reading import Visibility
 from raftmq.v1 import broker_pb2, types_pb2
 
 MAX_BYTES_DEFAULT = 1024 * 1024
@@ -44,9 +44,9 @@ AT_ONCE = 1_000
 max_wait_ms = partial(duration_ms, field="max_wait", default=0, low=0, high=MAX_WAIT_MAX_MS)
 """How long a request waits for records at most. Raises InvalidArgument."""
 _SIGHTS = {
-    types_pb2.ISOLATION_LEVEL_UNSPECIFIED: Sight.COMMITTED,
-    types_pb2.ISOLATION_LEVEL_READ_COMMITTED: Sight.COMMITTED,
-    types_pb2.ISOLATION_LEVEL_READ_UNCOMMITTED: Sight.ALL,
+    types_pb2.ISOLATION_LEVEL_UNSPECIFIED: Visibility.COMMITTED,
+    types_pb2.ISOLATION_LEVEL_READ_COMMITTED: Visibility.COMMITTED,
+    types_pb2.ISOLATION_LEVEL_READ_UNCOMMITTED: Visibility.ALL,
 }
 
 
@@ -82,22 +82,22 @@ class FetchMethod:
         topic = self._view.topic(request.topic, topic_id=request.topic_id)
         partition = self._view.partition(topic, request.partition)
         (max_bytes, min_bytes), wait_ms = limits(request), max_wait_ms(request)
-        host, group, offset, least = (
-            self._view.host, partition.group, Offset(request.offset), Offset(request.min_offset)
+        local_partitions, group, offset, least = (
+            self._view.local_partitions, partition.group, Offset(request.offset), Offset(request.min_offset)
         )  # fmt: skip
         sight = _SIGHTS[request.isolation]
-        if request.with_aborted and sight is Sight.COMMITTED:
-            sight = Sight.DECIDED
-        if request.any_replica and not host.leads(group):
-            fetched = await host.fetch_replica(
+        if request.with_aborted and sight is Visibility.COMMITTED:
+            sight = Visibility.DECIDED
+        if request.any_replica and not local_partitions.leads(group):
+            fetched = await local_partitions.fetch_replica(
                 group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), least, sight
             )
         else:
             if least:
-                await host.reached(group, least, context.within(max(wait_ms, MIN_OFFSET_WAIT_MS)))
-            fetched = await host.fetch(group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), sight)
+                await local_partitions.reached(group, least, context.within(max(wait_ms, MIN_OFFSET_WAIT_MS)))
+            fetched = await local_partitions.fetch(group, offset, max_bytes, min_bytes, context.wait_ms(wait_ms), sight)
         batches, bounds = fetched.batches, fetched.bounds
-        if sight is Sight.ALL and not request.with_aborted:
+        if sight is Visibility.ALL and not request.with_aborted:
             batches = [batch for batch in batches if not is_marker(batch)]
         response = broker_pb2.FetchResponse(
             header=self._view.header(partition.group, bounds.term),
@@ -213,7 +213,7 @@ HINT_WAIT_MS = 1_000
 """How long a stream that must not be forwarded waits to learn who leads after this node."""
 
 
-async def subscribe(calls: CallDispatcher, stream: Stream) -> None:
+async def subscribe(dispatcher: CallDispatcher, stream: Stream) -> None:
     """Serve one stream until it has an error, or the client has closed its side and used up its credit."""
     requests = stream.requests()
     first = await stream.unless_ended(anext(requests, None))
@@ -235,13 +235,13 @@ async def subscribe(calls: CallDispatcher, stream: Stream) -> None:
 
     granting = asyncio.create_task(follow(), name="subscribe-credit")
     record_bytes = RECORD_BYTES
-    calls.readers.came(fetch.topic)  # also while it has no credit
+    dispatcher.readers.came(fetch.topic)  # also while it has no credit
     try:
         while await stream.unless_ended(credit.positive()):
             # Who grants a few records at a time must not cost a mebibyte each time. Hardly more is read in vain than
             # was sent just before.
             fetch.max_bytes = min(credit.bytes, credit.items * record_bytes, ANSWER_BYTES_MAX)
-            answer = await stream.unless_ended(_fetch(calls, fetch, stream.caller))
+            answer = await stream.unless_ended(_fetch(dispatcher, fetch, stream.caller))
             _within(credit, answer)
             if answer.batches:
                 record_bytes = _mean_bytes(answer)
@@ -249,7 +249,7 @@ async def subscribe(calls: CallDispatcher, stream: Stream) -> None:
                 await stream.send(answer)
             fetch.offset = answer.next_offset
     finally:
-        calls.readers.went(fetch.topic)
+        dispatcher.readers.went(fetch.topic)
         granting.cancel()
         await asyncio.wait({granting})
 
@@ -290,13 +290,15 @@ def _first_fetch(request: broker_pb2.SubscribeRequest) -> broker_pb2.FetchReques
     return fetch
 
 
-async def _fetch(calls: CallDispatcher, request: broker_pb2.FetchRequest, caller: Caller) -> broker_pb2.FetchResponse:
+async def _fetch(
+    dispatcher: CallDispatcher, request: broker_pb2.FetchRequest, caller: Caller
+) -> broker_pb2.FetchResponse:
     context = CallContext.starting(CALL_MAX_MS, caller)
     try:
-        target = await calls.target(FETCH, request, context)
+        target = await dispatcher.target(FETCH, request, context)
         assert isinstance(target, Target), "one partition is read"
         request.topic_id = target.topic_id
-        return await _fetch_routed(calls, request, target, context)
+        return await _fetch_routed(dispatcher, request, target, context)
     except RaftmqError as error:
         if error.field:
             error.field = f"subscription.{error.field.removesuffix('_id')}"  # it names no id
@@ -304,16 +306,16 @@ async def _fetch(calls: CallDispatcher, request: broker_pb2.FetchRequest, caller
 
 
 async def _fetch_routed(
-    calls: CallDispatcher, request: broker_pb2.FetchRequest, target: Responders, context: CallContext
+    dispatcher: CallDispatcher, request: broker_pb2.FetchRequest, target: Responders, context: CallContext
 ) -> broker_pb2.FetchResponse:
     """One routed fetch. Where it must not be forwarded and leadership is lost, the error names the next leader."""
-    patience = calls.patience(context)
+    leader_retry = dispatcher.leader_retry(context)
     while True:
         try:
-            answer: broker_pb2.FetchResponse = await calls.answer(FETCH, request, target, context)
+            answer: broker_pb2.FetchResponse = await dispatcher.answer(FETCH, request, target, context)
         except (NotLeader, NoLeader) as error:
             if not request.no_forward or "leader_node" in error.metadata:
                 raise
-            await patience.wait_after(error, HINT_WAIT_MS)
+            await leader_retry.wait_after(error, HINT_WAIT_MS)
         else:
             return answer

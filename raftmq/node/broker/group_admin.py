@@ -58,7 +58,7 @@ def topics_by_id(image: MetadataImage) -> dict[int, TopicRecord]:
 
 
 async def _offsets(
-    calls: CallDispatcher,
+    dispatcher: CallDispatcher,
     positions: Mapping[TopicPartition, int],
     topics: Mapping[int, TopicRecord],
     context: CallContext,
@@ -87,7 +87,7 @@ async def _offsets(
         }
 
     plan = FanOut([SubRequest(request) for request in requests.values()], merge, ASK_WITHIN_MS)
-    found: dict[TopicPartition, broker_pb2.PartitionOffsets] = await calls.fan_out(LIST_OFFSETS, plan, own)
+    found: dict[TopicPartition, broker_pb2.PartitionOffsets] = await dispatcher.fan_out(LIST_OFFSETS, plan, own)
     return found
 
 
@@ -106,7 +106,7 @@ def _lag(offsets: broker_pb2.PartitionOffsets, committed: int, appended_ms: int 
 
 
 async def lags(
-    calls: CallDispatcher,
+    dispatcher: CallDispatcher,
     group: ConsumerGroup,
     wanted: Iterable[TopicPartition],
     topics: Mapping[int, TopicRecord],
@@ -115,7 +115,7 @@ async def lags(
 ) -> dict[TopicPartition, Lag]:
     """Without the partitions whose leaders do not answer."""
     committed = {key: _committed(group, key) for key in wanted}
-    found = await _offsets(calls, committed, topics, context)
+    found = await _offsets(dispatcher, committed, topics, context)
     return {key: _lag(offsets, committed[key], _appended_ms(offsets), now_ms) for key, offsets in found.items()}
 
 
@@ -130,12 +130,12 @@ class LagWatch:
     record was appended is asked once, for as long as a group stands before it: groups that rest cost no call."""
 
     def __init__(
-        self, coordinator: Coordinator, calls: CallDispatcher, image: Callable[[], MetadataImage], clock: Clock
+        self, coordinator: Coordinator, dispatcher: CallDispatcher, image: Callable[[], MetadataImage], clock: Clock
     ) -> None:
         self.known: list[tuple[str, str, int, Lag]] = []
         """(group, topic, partition, lag), as of the last look; at most `SERIES_MAX`."""
         self._coordinator = coordinator
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._image = image
         self._clock = clock
         self._appended_ms: dict[tuple[TopicPartition, int], int] = {}
@@ -196,7 +196,9 @@ class LagWatch:
         """Waits for no leader: that would delay the metrics of all groups."""
         if not positions:
             return {}
-        return await _offsets(self._calls, positions, topics, CallContext.starting(LAG_LIMIT_MS, NODE, patient=False))
+        return await _offsets(
+            self._dispatcher, positions, topics, CallContext.starting(LAG_LIMIT_MS, NODE, wait_for_leader=False)
+        )
 
 
 class GroupAdminService:
@@ -205,7 +207,7 @@ class GroupAdminService:
     def __init__(
         self,
         view: MetadataView,
-        calls: CallDispatcher,
+        dispatcher: CallDispatcher,
         groups: GroupService,
         coordinator: Coordinator,
         clock: Clock,
@@ -213,7 +215,7 @@ class GroupAdminService:
         self._view = view
         self._groups = groups
         self._coordinator = coordinator
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._clock = clock
 
     def entries(self) -> dict[str, MethodHandler]:
@@ -237,7 +239,7 @@ class GroupAdminService:
         at = self._groups.coordinator_of(request.group, create=False)
         await self._coordinator.confirmed(at, context.within(LIMIT_MS))
         group = self._coordinator.group(at, request.group)
-        topics = topics_by_id(self._view.cluster.image)
+        topics = topics_by_id(self._view.controller.image)
         response = groups_pb2.DescribeConsumerGroupResponse(
             header=self._view.header(at),
             group=group.name,
@@ -249,7 +251,7 @@ class GroupAdminService:
         wanted = group_partitions(group, topics)
         known: dict[TopicPartition, Lag] = {}
         if not request.without_lag:
-            known = await lags(self._calls, group, wanted, topics, self._clock.wall_ms(), context)
+            known = await lags(self._dispatcher, group, wanted, topics, self._clock.wall_ms(), context)
         for key in sorted(wanted, key=lambda key: (topics[key.topic_id].name, key)):
             response.partitions.append(_partition(group, key, topics[key.topic_id].name, known.get(key)))
         return response
@@ -315,7 +317,7 @@ class GroupAdminService:
         if request.HasField("appended_at"):
             asked.appended_at.CopyFrom(request.appended_at)
         # The call may have come its one hop to this coordinator. What it asks now are calls of its own.
-        answer = await self._calls.call(LIST_OFFSETS, asked, replace(context, forwarded=False))
+        answer = await self._dispatcher.call(LIST_OFFSETS, asked, replace(context, forwarded=False))
         return list(answer.partitions)
 
     def _numbers(self, wanted: groups_pb2.TopicPartitions, topic: TopicRecord) -> list[int]:
@@ -337,7 +339,7 @@ class GroupAdminService:
         keys = tuple(TopicPartition(topic.topic_id, number) for number in self._numbers(request.topic, topic))
         machine = await self._coordinator.confirmed(at, context.within(LIMIT_MS))
         group, unread_in = machine.groups.get(request.group), 0
-        if group is not None and group.size and self._view.cluster.image.cluster_version >= OFFSETS_LEFT:
+        if group is not None and group.size and self._view.controller.image.cluster_version >= OFFSETS_LEFT:
             if group.reads(topic.topic_id, topic.name):
                 raise GroupNotEmpty(
                     f"members of group {group.name} read topic {topic.name}: stop them first", field="group"

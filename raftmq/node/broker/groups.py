@@ -191,14 +191,14 @@ def positions_of(
             topic = view.topic(offset.topic, f"offsets[{position}].topic", offset.topic_id)
             view.partition(topic, offset.partition, f"offsets[{position}].partition")
         except RaftmqError as error:
-            refused.append(refusal(offset.topic, offset.partition, error))
+            refused.append(refused_offset(offset.topic, offset.partition, error))
         else:
             key = TopicPartition(topic.topic_id, offset.partition)
             wanted.append((key, Position(offset.offset, offset.metadata, offset.leader_epoch)))
     return wanted, refused
 
 
-def refusal(topic: str, partition: int, error: RaftmqError) -> groups_pb2.RefusedOffset:
+def refused_offset(topic: str, partition: int, error: RaftmqError) -> groups_pb2.RefusedOffset:
     return groups_pb2.RefusedOffset(topic=topic, partition=partition, error=grpc_status.to_message(error))
 
 
@@ -252,13 +252,13 @@ class GroupService:
         """The Raft group of a consumer group. Raises NotReady while that is being created (or not known here yet);
         UnknownGroup where there are no groups at all, unless they are to be `create`-d: so for whoever calls itself a
         member, too, who knows better than a node that lags behind."""
-        topic = self._view.cluster.image.topics.get(GROUPS_TOPIC)
+        topic = self._view.controller.image.topics.get(GROUPS_TOPIC)
         if topic is not None:
             return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
         if create:
             self._create()
             raise NotReady("the first consumer group waits for its coordinators to be created")
-        if not self._view.cluster.is_current():
+        if not self._view.controller.is_current():
             raise NotReady("this node has yet to learn from the controller which groups there are")
         raise UnknownGroup(f"there is no group {name}", field="group")
 
@@ -268,13 +268,13 @@ class GroupService:
 
     async def _ensure(self) -> None:
         try:
-            await self._view.cluster.ensure_groups_topic(CREATE_WITHIN_MS)
+            await self._view.controller.ensure_groups_topic(CREATE_WITHIN_MS)
         except RaftmqError:
             return  # calls that wait for the topic try again, and report the error in the end
 
     def names(self) -> Mapping[int, str]:
         """Of all topics, by id."""
-        return self._view.cluster.image.topic_names
+        return self._view.controller.image.topic_names
 
     # -- Heartbeat -------------------------------------------------------------------------------------------------
 
@@ -288,7 +288,7 @@ class GroupService:
     ) -> groups_pb2.HeartbeatResponse:
         at = self.coordinator_of(request.group, create=True)
         ids = self._ids(at, request)
-        if not self._view.cluster.is_current():
+        if not self._view.controller.is_current():
             expect_known(request, ids)
         beat = beat_of(request, ids)
         wait_ms = min(heartbeat_wait_ms(request), max(0, context.remaining_ms - PENDING_INTERVAL_MS))
@@ -308,7 +308,7 @@ class GroupService:
     def _ids(self, at: GroupId, request: groups_pb2.HeartbeatRequest) -> dict[str, int]:
         """Of the topics that the member owns partitions of, by name; those that the group knows first: this node's
         metadata may be behind."""
-        topics = self._view.cluster.image.topics
+        topics = self._view.controller.image.topics
         ids = {owned.topic: topics[owned.topic].topic_id for owned in request.owned if owned.topic in topics}
         group = self._coordinator.machine(at).groups.get(request.group)
         return ids if group is None else ids | {topic.name: topic.topic_id for topic in group.facts.values()}
@@ -331,7 +331,7 @@ class GroupService:
         names = self.names()
         for (key, _), error in zip(wanted, errors, strict=True):
             if error is not None:
-                refused.append(refusal(names.get(key.topic_id, ""), key.partition, error))
+                refused.append(refused_offset(names.get(key.topic_id, ""), key.partition, error))
         if len(refused) == len(request.offsets) and len({refusal_of.error.reason for refusal_of in refused}) == 1:
             raise grpc_status.from_message(refused[0].error)
         return groups_pb2.CommitOffsetsResponse(header=self._view.header(at), refused=refused)
@@ -344,7 +344,7 @@ class GroupService:
         context: CallContext,
     ) -> list[RaftmqError | None]:
         """What became of each offset."""
-        rewind = request.rewind and self._view.cluster.image.cluster_version >= REWIND
+        rewind = request.rewind and self._view.controller.image.cluster_version >= REWIND
         commit = Commit(request.member_id, request.member_epoch, wanted, rewind)
         if not request.HasField("transaction"):
             return await self._coordinator.change(at, request.group, commit, context.within(LIMIT_MS))
@@ -394,7 +394,7 @@ class GroupService:
         response.in_doubt.extend(partitions_of(doubtful, names))
         for key, committed in sorted(group.offsets.items()):
             if _is_among(key, wanted):
-                if not self._view.cluster.image.has_heard_of(key.topic_id):
+                if not self._view.controller.image.has_heard_of(key.topic_id):
                     raise NotReady(f"this node has yet to hear of topic {key.topic_id}, of which offsets are committed")
                 if key.topic_id in names:
                     position = committed.position
@@ -422,7 +422,7 @@ class GroupService:
     # -- ListConsumerGroups ------------------------------------------------------------------------------------
 
     def _list_target(self, request: groups_pb2.ListConsumerGroupsRequest) -> Responders:
-        topic = self._view.cluster.image.topics.get(GROUPS_TOPIC)
+        topic = self._view.controller.image.topics.get(GROUPS_TOPIC)
         if topic is None:
             return Target(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
         if request.HasField("coordinator"):
@@ -441,7 +441,7 @@ class GroupService:
     async def list_groups(
         self, request: groups_pb2.ListConsumerGroupsRequest, context: CallContext
     ) -> groups_pb2.ListConsumerGroupsResponse:
-        topic = self._view.cluster.image.topics.get(GROUPS_TOPIC)
+        topic = self._view.controller.image.topics.get(GROUPS_TOPIC)
         response = groups_pb2.ListConsumerGroupsResponse(header=self._view.controller_header())
         if topic is None or not request.HasField("coordinator"):
             return response

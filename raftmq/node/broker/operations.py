@@ -15,8 +15,8 @@ from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, StreamHandler, Target, by_controller
 from raftmq.node.broker.dispatch.streams import Stream
 from raftmq.node.broker.view import MetadataView
-from raftmq.node.controller.operation_driver import Checked, Operations
-from raftmq.node.controller.recovery import Lost, Recovery
+from raftmq.node.controller.operation_driver import DryRunOperation, Operations
+from raftmq.node.controller.recovery import LostGroup, Recovery
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.transport.codec import NUMBER_MAX
 from raftmq.node.transport.snapshot_codec import encode_part
@@ -85,7 +85,7 @@ class OperationService:
     async def list_operations(
         self, _request: cluster_pb2.ListOperationsRequest, _context: CallContext
     ) -> cluster_pb2.ListOperationsResponse:
-        known = [self._described(operation) for _, operation in sorted(self._view.cluster.image.operations.items())]
+        known = [self._described(operation) for _, operation in sorted(self._view.controller.image.operations.items())]
         return cluster_pb2.ListOperationsResponse(header=self._view.controller_header(), operations=known)
 
     async def get_operation(
@@ -118,7 +118,7 @@ class OperationService:
     # -- in the words of the API -------------------------------------------------------------------------------------
 
     def _described(self, operation: OperationRecord) -> cluster_pb2.Operation:
-        image = self._view.cluster.image
+        image = self._view.controller.image
         is_move = operation.kind is OperationKind.MOVE_REPLICA
         topic, partition = image.groups.get(operation.group, ("", 0)) if is_move else ("", 0)
         described = cluster_pb2.Operation(
@@ -136,18 +136,18 @@ class OperationService:
         described.started.FromMilliseconds(operation.wall_ms)
         if operation.is_over:
             described.ended.FromMilliseconds(operation.ended_ms)
-        if isinstance(operation, Checked) and operation.outlook is not None:
+        if isinstance(operation, DryRunOperation) and operation.outlook is not None:
             described.plan.CopyFrom(_plan(operation.outlook, image))
         return described
 
-    def _group(self, lost: Lost) -> cluster_pb2.GroupRecovery:
-        topic, partition = self._view.cluster.image.groups.get(lost.group, ("", 0))
+    def _group(self, lost: LostGroup) -> cluster_pb2.GroupRecovery:
+        topic, partition = self._view.controller.image.groups.get(lost.group, ("", 0))
         best = lost.best
         described = cluster_pb2.GroupRecovery(
             topic=topic,
             partition=partition,
             group_id=lost.group,
-            leader_node_id=0 if lost.begins_anew else best.replica.node,
+            leader_node_id=0 if lost.is_recreated else best.replica.node,
             left_node_ids=[replica.node for replica in lost.left if replica != best.replica],
             lost_node_ids=[replica.node for replica in lost.gone],
             high_watermark=best.high_watermark,
@@ -215,13 +215,13 @@ class BackupService:
         self, request: backup_pb2.GetLogEndRequest, context: CallContext
     ) -> backup_pb2.GetLogEndResponse:
         """Linearizable, as the bounds of a partition are."""
-        group_id, host = GroupId(request.group_id), self._view.host
-        bounds = await host.bounds(group_id, context.within(LIMIT_MS))
-        group = host.replicas.group(group_id)
-        if group is None:
+        group_id, local_partitions = GroupId(request.group_id), self._view.local_partitions
+        bounds = await local_partitions.bounds(group_id, context.within(LIMIT_MS))
+        replica = local_partitions.replicas.group(group_id)
+        if replica is None:
             raise NotReady("the replica was removed from this node just now")
         header = self._view.header(group_id, bounds.term)
-        return backup_pb2.GetLogEndResponse(header=header, last_index=group.machine.applied_index)
+        return backup_pb2.GetLogEndResponse(header=header, last_index=replica.machine.applied_index)
 
     def _log_target(self, request: backup_pb2.ReadLogRequest) -> Target:
         group_id = self._group(request.group_id)
@@ -258,8 +258,8 @@ class BackupService:
     def _group(self, number: int) -> GroupId:
         """Raises UnknownPartition, or NotReady where this node cannot tell."""
         group_id = GroupId(number)
-        if group_id != CONTROLLER_GROUP and self._view.cluster.image.partition(group_id) is None:
-            if not self._view.cluster.is_current():
+        if group_id != CONTROLLER_GROUP and self._view.controller.image.partition(group_id) is None:
+            if not self._view.controller.is_current():
                 raise NotReady("this node has yet to learn from the controller which topics there are")
             raise UnknownPartition(f"there is no partition with the group {number}", field="group_id")
         return group_id

@@ -60,9 +60,9 @@ class ReadPosition:
 
 
 class PollMethod:
-    def __init__(self, view: MetadataView, calls: CallDispatcher, rng: Random) -> None:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher, rng: Random) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._rng = rng
 
     def entries(self) -> dict[str, MethodHandler]:
@@ -98,7 +98,7 @@ class PollMethod:
             despite_transactions=True,
         )
         # Asked as this cluster: to a user, positions in topics that are hidden for a moment would not exist.
-        group = await self._calls.call(COMMITTED, wanted, replace(context, caller=NODE))
+        group = await self._dispatcher.call(COMMITTED, wanted, replace(context, caller=NODE))
         ids = {topic.topic: topic.topic_id for topic in group.assigned}
         known = [position for position in request.positions if position.topic_id in (0, ids.get(position.topic))]
         starts = {(offset.topic, offset.partition): offset.offset for offset in (*group.offsets, *known)}
@@ -123,18 +123,18 @@ class PollMethod:
                 topic=position.topic, partition=position.partition, offset=position.offset, topic_id=position.topic_id
             )
         try:
-            answer = await self._calls.call(COMMIT, commit, context)
+            answer = await self._dispatcher.call(COMMIT, commit, context)
         except UnknownMember:
             raise
         except (PreconditionFailed, NotFound):
             return {(position.topic, position.partition) for position in new}  # each of them, for one reason
-        return {(refusal.topic, refusal.partition) for refusal in answer.refused}
+        return {(error.topic, error.partition) for error in answer.refused}
 
     async def _bounded(
         self, assigned: Iterable[groups_pb2.TopicPartitions], starts: dict[tuple[str, int], int], context: CallContext
     ) -> list[ReadPosition]:
         """`starts` within the bounds of the partitions, without those whose leaders do not answer at once."""
-        calls, at_once = self._calls, replace(context, patient=False)
+        dispatcher, at_once = self._dispatcher, replace(context, wait_for_leader=False)
         requests: list[SubRequest] = []
         for partition in assigned:
             request = broker_pb2.ListOffsetsRequest(
@@ -144,11 +144,11 @@ class PollMethod:
                 as_far_as_known=True,
             )
             try:
-                requests.append(SubRequest(request, target=calls.find(LIST_OFFSETS, request, at_once)))
+                requests.append(SubRequest(request, target=dispatcher.find(LIST_OFFSETS, request, at_once)))
             except (UnknownTopic, NotReady):
                 continue  # deleted just now; or created, and this node has yet to hear of it
 
-        is_told = self._view.cluster.image.cluster_version >= TRANSACTIONS  # by older nodes it is not
+        is_told = self._view.controller.image.cluster_version >= TRANSACTIONS  # by older nodes it is not
 
         def merge(answers: Answers[SubRequest, broker_pb2.ListOffsetsResponse]) -> list[ReadPosition]:
             positions = []
@@ -164,7 +164,7 @@ class PollMethod:
                     )
             return positions
 
-        found: list[ReadPosition] = await calls.fan_out(LIST_OFFSETS, FanOut(requests, merge, LIMIT_MS), at_once)
+        found: list[ReadPosition] = await dispatcher.fan_out(LIST_OFFSETS, FanOut(requests, merge, LIMIT_MS), at_once)
         return found
 
     # -- reading -----------------------------------------------------------------------------------------------------
@@ -198,7 +198,7 @@ class PollMethod:
             request.max_wait.FromMilliseconds(wait_ms)
             requests.append(SubRequest(request, position))
         plan = FanOut(requests, self._merge, CALL_MAX_MS, until=_has_records)
-        response: groups_pb2.PollResponse = await self._calls.fan_out(FETCH, plan, context)
+        response: groups_pb2.PollResponse = await self._dispatcher.fan_out(FETCH, plan, context)
         return response
 
     def _merge(self, answers: Answers[SubRequest, broker_pb2.FetchResponse]) -> groups_pb2.PollResponse:

@@ -76,7 +76,7 @@ class ProduceMethod:
     def __init__(self, view: MetadataView, default_timeout_ms: int) -> None:
         self._view = view
         self._timeout_ms = partial(duration_ms, field="timeout", default=default_timeout_ms, low=1, high=TIMEOUT_MAX_MS)
-        self._turns = RoundRobin(view.host)
+        self._turns = RoundRobin(view.local_partitions)
         """Of what has neither key nor partition."""
 
     def target(self, request: broker_pb2.ProduceRequest) -> Responders:
@@ -130,7 +130,9 @@ class ProduceMethod:
             settle(partial(self._told, topic, partition, ack))
 
         append = AppendRequest(records, acks_of(request), limits)
-        return self._view.host.begin_append(partition.group, append, context.within(self._timeout_ms(request)), done)
+        return self._view.local_partitions.begin_append(
+            partition.group, append, context.within(self._timeout_ms(request)), done
+        )
 
     def _told(
         self, topic: TopicRecord, partition: PartitionRecord, ack: Ack | RaftmqError
@@ -149,7 +151,7 @@ class ProduceMethod:
         if request.HasField("transaction"):
             key = TopicPartition(topic.topic_id, request.partition)
             return await self._view.transactions.append(group, key, append, request.transaction, timeout_ms)
-        return await self._view.host.append(group, append, timeout_ms)
+        return await self._view.local_partitions.append(group, append, timeout_ms)
 
     def _answer(self, topic: TopicRecord, partition: PartitionRecord, ack: Ack) -> broker_pb2.ProduceResponse:
         return broker_pb2.ProduceResponse(
@@ -313,13 +315,13 @@ Outcome = Callable[[], broker_pb2.ProduceResponse]
 """Makes the response, or raises what Produce would have ended with."""
 
 
-async def produce_stream(calls: CallDispatcher, stream: Stream) -> None:
+async def produce_stream(dispatcher: CallDispatcher, stream: Stream) -> None:
     """Serve one stream until the client has closed its side and has every result.
 
     Where it ends otherwise (a message that is none, the node's own end), reading stops; whatever was under way by then
     still gets its result before the status.
     """
-    pipeline = _Pipeline(calls, stream)
+    pipeline = _Pipeline(dispatcher, stream)
     reader = asyncio.create_task(stream.unless_ended(pipeline.read()), name="produce-stream-reader")
     try:
         await pipeline.send_results(reader)
@@ -333,8 +335,8 @@ async def produce_stream(calls: CallDispatcher, stream: Stream) -> None:
 class _Pipeline:
     """The batches of one stream that are under way, and the results that wait to be sent."""
 
-    def __init__(self, calls: CallDispatcher, stream: Stream) -> None:
-        self._calls = calls
+    def __init__(self, dispatcher: CallDispatcher, stream: Stream) -> None:
+        self._dispatcher = dispatcher
         self._stream = stream
         self._tasks: set[asyncio.Task[None]] = set()
         self._newest: dict[Place, asyncio.Task[None]] = {}
@@ -367,7 +369,7 @@ class _Pipeline:
         return not self._count or (self._count < IN_FLIGHT_MAX and self._bytes + size <= IN_FLIGHT_BYTES_MAX)
 
     def _start(self, request: broker_pb2.ProduceStreamRequest, size: int) -> None:
-        context = CallContext.starting(CALL_MAX_MS, self._stream.caller, patient=False)
+        context = CallContext.starting(CALL_MAX_MS, self._stream.caller, wait_for_leader=False)
 
         taken = 0
 
@@ -383,7 +385,7 @@ class _Pipeline:
             if (
                 responders
                 and not self._tasks
-                and self._calls.begin(PRODUCE, request.produce, responders, context, settle)
+                and self._dispatcher.begin(PRODUCE, request.produce, responders, context, settle)
             ):
                 return
         except Exception as error:  # noqa: BLE001  one bad request must not end the stream
@@ -401,7 +403,7 @@ class _Pipeline:
     def _find(self, request: broker_pb2.ProduceRequest, context: CallContext) -> Responders:
         """None: it has to be looked for. Raises RaftmqError."""
         try:
-            return self._calls.find(PRODUCE, request, context)
+            return self._dispatcher.find(PRODUCE, request, context)
         except (UnknownTopic, NotReady):
             return None
 
@@ -424,19 +426,19 @@ class _Pipeline:
         `looking`: the last of those that had to look for their topic."""
         try:
             if responders is None:
-                responders = await self._calls.target(PRODUCE, request, context)
+                responders = await self._dispatcher.target(PRODUCE, request, context)
             if looking is not None:
                 await asyncio.wait({looking})
             if not isinstance(responders, FanOut):
                 # The requests of a fan-out begin a turn of the loop later: so must what was sent after them.
                 await asyncio.sleep(0)
             try:
-                response = await self._calls.answer(PRODUCE, request, responders, context)
+                response = await self._dispatcher.answer(PRODUCE, request, responders, context)
             except (OutOfOrderSequence, UnknownProducer):
                 if before is None:
                     raise
                 await asyncio.wait({before})  # it has not been overtaken any more, whatever became of it
-                response = await self._calls.answer(PRODUCE, request, responders, context)
+                response = await self._dispatcher.answer(PRODUCE, request, responders, context)
         except Exception as error:  # noqa: BLE001
             settle(partial(_raise, error))
         else:

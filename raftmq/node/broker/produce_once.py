@@ -27,10 +27,10 @@ from raftmq.v1 import broker_pb2
 
 
 class ProduceOnce:
-    def __init__(self, producing: ProduceMethod, view: MetadataView, calls: CallDispatcher, clock: Clock) -> None:
+    def __init__(self, producing: ProduceMethod, view: MetadataView, dispatcher: CallDispatcher, clock: Clock) -> None:
         self._producing = producing
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._clock = clock
 
     def target(self, request: broker_pb2.ProduceRequest) -> Responders:
@@ -44,13 +44,13 @@ class ProduceOnce:
         """Append as the leader; or find out who appends, where ``target`` has left that open."""
         if request.HasField("partition"):
             return await self._producing.produce(request, context)
-        topic, calls = self._view.topic(request.topic), self._calls
+        topic, dispatcher = self._view.topic(request.topic), self._dispatcher
         parts = await self._parts(request, topic, context)
         if len(parts) == 1:
-            answer: broker_pb2.ProduceResponse = await calls.call(PRODUCE, parts[0].request, context)
+            answer: broker_pb2.ProduceResponse = await dispatcher.call(PRODUCE, parts[0].request, context)
             return answer
         plan = FanOut(parts, self._producing.merge, TIMEOUT_MAX_MS)
-        merged: broker_pb2.ProduceResponse = await calls.fan_out(PRODUCE, plan, context)
+        merged: broker_pb2.ProduceResponse = await dispatcher.fan_out(PRODUCE, plan, context)
         return merged
 
     async def _parts(
@@ -76,7 +76,7 @@ class ProduceOnce:
             offered = deepcopy(part.request)
             offered.expected_offset = OFFSET_MAX
             try:
-                await self._calls.call(PRODUCE, offered, context)
+                await self._dispatcher.call(PRODUCE, offered, context)
             except (UnexpectedOffset, InvalidArgument):  # the latter: it has others under this id
                 return 0
             return len(part.about)

@@ -42,12 +42,12 @@ class TransactionService:
     def __init__(
         self,
         view: MetadataView,
-        calls: CallDispatcher,
+        dispatcher: CallDispatcher,
         coordinator: TransactionCoordinator,
         authorizer: Authorizer | None = None,
     ) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._coordinator = coordinator
         self._authorizer = authorizer
 
@@ -67,17 +67,17 @@ class TransactionService:
     def coordinator_of(self, name: str) -> GroupId:
         """The Raft group of a transactional id. Raises UnknownTransaction where there are none at all, and NotReady
         where this node may only not know of them."""
-        topic = self._view.cluster.image.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)
         if topic is not None:
             return topic.partitions[partition_for_key(name.encode(), len(topic.partitions))].group
-        if not self._view.cluster.is_current():
+        if not self._view.controller.is_current():
             raise NotReady("this node has yet to learn from the controller which transactions there are")
         raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
 
     def _begin_target(self, request: transactions_pb2.BeginTransactionRequest) -> Target | None:
         transaction_id(request.id)
         _open_ms(request)
-        if TRANSACTIONS_TOPIC not in self._view.cluster.image.topics:
+        if TRANSACTIONS_TOPIC not in self._view.controller.image.topics:
             return None  # this node has the topic made first, and says what is in the way
         return Target(self.coordinator_of(request.id), LIMIT_MS)
 
@@ -103,12 +103,12 @@ class TransactionService:
     async def begin(
         self, request: transactions_pb2.BeginTransactionRequest, context: CallContext
     ) -> transactions_pb2.BeginTransactionResponse:
-        if TRANSACTIONS_TOPIC not in self._view.cluster.image.topics:
-            await self._view.cluster.ensure_transactions_topic(context.within(CREATE_WITHIN_MS))
-            await self._view.cluster.catch_up(context.within(CREATE_WITHIN_MS))
-            if TRANSACTIONS_TOPIC not in self._view.cluster.image.topics:
+        if TRANSACTIONS_TOPIC not in self._view.controller.image.topics:
+            await self._view.controller.ensure_transactions_topic(context.within(CREATE_WITHIN_MS))
+            await self._view.controller.catch_up(context.within(CREATE_WITHIN_MS))
+            if TRANSACTIONS_TOPIC not in self._view.controller.image.topics:
                 raise NotReady("this node has yet to hear of the coordinators, which were just created")
-            answer: transactions_pb2.BeginTransactionResponse = await self._calls.call(BEGIN, request, context)
+            answer: transactions_pb2.BeginTransactionResponse = await self._dispatcher.call(BEGIN, request, context)
             return answer
         at = self.coordinator_of(request.id)
         known = self._coordinator.machine(at).transactions.get(request.id)
@@ -123,7 +123,7 @@ class TransactionService:
         )
 
     async def _new_id(self, context: CallContext) -> ProducerId:
-        found = await self._view.cluster.producer_ids.allocate(1, context.within(LIMIT_MS))
+        found = await self._view.controller.producer_ids.allocate(1, context.within(LIMIT_MS))
         if self._authorizer is not None:
             found = await self._authorizer.own(context.caller, found)
         return ProducerId(found)
@@ -150,9 +150,9 @@ class TransactionService:
             topic = self._view.topic(named.topic, f"partitions[{position}].topic", named.topic_id)
             self._view.partition(topic, named.partition, f"partitions[{position}].partition")
             partitions.append(TopicPartition(topic.topic_id, named.partition))
-        if request.groups and GROUPS_TOPIC not in self._view.cluster.image.topics:
+        if request.groups and GROUPS_TOPIC not in self._view.controller.image.topics:
             # The end is told until the coordinators of these groups know it: so there have to be some.
-            await self._view.cluster.ensure_groups_topic(context.within(CREATE_WITHIN_MS))
+            await self._view.controller.ensure_groups_topic(context.within(CREATE_WITHIN_MS))
         enlist = self._coordinator.expect_enlisted if transaction.enlisted else self._coordinator.enlist
         producer = transaction.producer_id, transaction.producer_epoch
         await enlist(at, transaction.id, producer, partitions, request.groups, context.within(LIMIT_MS))
@@ -172,7 +172,7 @@ class TransactionService:
         known = (await self._coordinator.confirmed(at, context.within(LIMIT_MS))).transactions.get(request.id)
         if known is None:
             raise UnknownTransaction(f"there is no transactional id {request.id}", field="id")
-        names = {topic.topic_id: topic.name for topic in self._view.cluster.image.topics.values()}
+        names = {topic.topic_id: topic.name for topic in self._view.controller.image.topics.values()}
         response = transactions_pb2.DescribeTransactionResponse(
             header=self._view.header(at),
             transaction=_listing(request.id, known, self._coordinator.log_tick(at)),
@@ -189,7 +189,7 @@ class TransactionService:
     # -- the list --------------------------------------------------------------------------------------------------
 
     def _list_target(self, request: transactions_pb2.ListTransactionsRequest) -> Responders:
-        topic = self._view.cluster.image.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)
         if topic is None:
             return Target(CONTROLLER_GROUP, LIMIT_MS)  # it knows best whether there are any
         if request.HasField("coordinator"):
@@ -208,7 +208,7 @@ class TransactionService:
     async def list(
         self, request: transactions_pb2.ListTransactionsRequest, context: CallContext
     ) -> transactions_pb2.ListTransactionsResponse:
-        topic = self._view.cluster.image.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)
         response = transactions_pb2.ListTransactionsResponse(header=self._view.controller_header())
         if topic is None or not request.HasField("coordinator"):
             return response
@@ -258,9 +258,9 @@ class _Turns:
 class TransactionClient:
     """What leaders of partitions and groups ask of the coordinators. One per node."""
 
-    def __init__(self, view: MetadataView, calls: CallDispatcher) -> None:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._turns: dict[tuple[GroupId, int, int], _Turns] = {}
         """By partition and producer, while the first batch of a transaction waits for its coordinator, or others wait
         behind it."""
@@ -275,12 +275,12 @@ class TransactionClient:
         """Return once the coordinator of `transaction` knows that it has these parts. Raises FencedProducer,
         UnknownTransaction, UnknownTopic, and NotReady where the last end takes too long to get everywhere."""
         request = transactions_pb2.EnlistRequest(transaction=transaction, groups=groups)
-        names = self._view.cluster.image.topic_names
+        names = self._view.controller.image.topic_names
         for key in partitions:
             if key.topic_id not in names:
                 raise UnknownTopic("the topic was deleted while the request was waiting", field="topic")
             request.partitions.add(topic=names[key.topic_id], partition=key.partition, topic_id=key.topic_id)
-        await self._calls.serve(ENLIST, request.SerializeToString(), min(timeout_ms, ENLIST_MS), NODE)
+        await self._dispatcher.serve(ENLIST, request.SerializeToString(), min(timeout_ms, ENLIST_MS), NODE)
 
     async def append(
         self,
@@ -295,7 +295,7 @@ class TransactionClient:
         producer = group, transaction.producer_id, transaction.producer_epoch
         if producer not in self._turns:
             try:
-                return await self._view.host.append(group, append, timeout_ms)
+                return await self._view.local_partitions.append(group, append, timeout_ms)
             except (NotEnlisted, NotReady):  # or the end of the transaction before has yet to come here
                 pass
         async with self._turn(producer) as proposed:
@@ -305,15 +305,15 @@ class TransactionClient:
                 proposed()
 
             try:
-                return await self._view.host.append(group, append, timeout_ms, in_turn)
+                return await self._view.local_partitions.append(group, append, timeout_ms, in_turn)
             except (NotEnlisted, NotReady):
                 pass
             until = asyncio.get_running_loop().time() + timeout_ms / 1000
             while asyncio.get_running_loop().time() < until:
-                with self._view.host.enlisting(group, ProducerId(transaction.producer_id)) as enlistment:
+                with self._view.local_partitions.enlisting(group, ProducerId(transaction.producer_id)) as enlistment:
                     await self.enlist(transaction, [key], [], timeout_ms)
                     try:
-                        return await self._view.host.append(
+                        return await self._view.local_partitions.append(
                             group, replace(append, enlistment=enlistment), timeout_ms, in_turn
                         )
                     except NotEnlisted:

@@ -61,9 +61,9 @@ NOBODY = NodeId(0), Term(0)
 class MetadataView:
     """The cluster's metadata as this node knows it. It may be behind; see ``Controller``."""
 
-    def __init__(self, host: LocalPartitions, cluster: Controller, queues: LocalQueues) -> None:
-        self.host = host
-        self.cluster = cluster
+    def __init__(self, local_partitions: LocalPartitions, controller: Controller, queues: LocalQueues) -> None:
+        self.local_partitions = local_partitions
+        self.controller = controller
         self.queues = queues
         self.transactions: TransactionParts
         """``assemble`` sets it."""
@@ -75,7 +75,7 @@ class MetadataView:
     def topic(self, name: str, field: str = "topic", topic_id: int = 0) -> TopicRecord:
         """`topic_id`: of the topic that is meant, and not another one that goes by its name; 0: whichever does. Raises
         InvalidArgument (no name, or none of the users'), UnknownTopic, or NotReady where this node cannot tell."""
-        if not self.cluster.image.has_heard_of(topic_id):
+        if not self.controller.image.has_heard_of(topic_id):
             raise NotReady(f"this node has yet to hear of topic {topic_id}", field=f"{field}_id")
         topic = self.any_topic(name, field)
         if topic_id not in (0, topic.topic_id):
@@ -88,9 +88,9 @@ class MetadataView:
         """As ``topic``, also one in which raftmq keeps its own state."""
         if not name:
             raise InvalidArgument("names no topic", field=field)
-        topic = self.cluster.image.topics.get(name)
+        topic = self.controller.image.topics.get(name)
         if topic is None:
-            if not self.cluster.is_current():
+            if not self.controller.is_current():
                 raise NotReady("this node has yet to learn from the controller which topics there are")
             raise UnknownTopic(f"there is no topic {name[:NAME_SHOWN]!r}", field=field)
         return topic
@@ -119,14 +119,14 @@ class MetadataView:
         """`partitions`, those of one leader together. Each that has none, as far as this node knows, is by itself."""
         found: dict[tuple[NodeId | None, int], list[PartitionRecord]] = {}
         for partition in partitions:
-            leader = self.host.leader_of(partition.group)
+            leader = self.local_partitions.leader_of(partition.group)
             key = (None, partition.partition) if leader is None else (leader[0], 0)
             found.setdefault(key, []).append(partition)
         return list(found.values())
 
     def append_limits(self, topic: TopicRecord) -> TopicLimits:
         """What `topic` and its queue groups that apply back-pressure ask of each append."""
-        groups = self.cluster.image.queue_groups_of(topic.topic_id)
+        groups = self.controller.image.queue_groups_of(topic.topic_id)
         return TopicLimits(
             topic.settings.min_in_sync_replicas,
             topic.settings.max_batch_bytes,
@@ -136,7 +136,7 @@ class MetadataView:
 
     def expect_version(self, needed: int) -> None:
         """Raises ClusterTooOld unless all nodes understand this cluster version, and none can be put back before it."""
-        if (version := self.cluster.image.cluster_version) < needed:
+        if (version := self.controller.image.cluster_version) < needed:
             raise ClusterTooOld(
                 f"this needs cluster version {needed}, the cluster is at {version}: see 'raftmq cluster upgrade'",
                 metadata={"needed_version": str(needed), "cluster_version": str(version)},
@@ -146,7 +146,7 @@ class MetadataView:
         """Return once this node knows at least what was committed when it started. Raises NotReady where that takes
         longer than a second, or than the call has: other nodes can tell."""
         waited_ms = 0
-        while not self.cluster.was_current():
+        while not self.controller.was_current():
             if waited_ms >= min(REPLAY_WAIT_MS, context.remaining_ms - REPLAY_PAUSE_MS):
                 raise NotReady("this node has yet to learn from the controller which topics there are")
             await asyncio.sleep(REPLAY_PAUSE_MS / 1000)
@@ -159,7 +159,7 @@ class MetadataView:
         assert find is not None
 
         def target(request: Any) -> Responders:
-            image, leader = self.cluster.image, self.cluster.controller()
+            image, leader = self.controller.image, self.controller.controller()
             node = None if leader is None or image.cluster_version >= version else image.nodes.get(leader[0])
             if node is not None and node.max_cluster_version < version and needs(request):
                 raised_to(version, image, ())
@@ -169,18 +169,18 @@ class MetadataView:
 
     async def decide(self, decide: Decide, context: CallContext) -> None:
         """Have the controller decide, as its leader. Raises as ``Controller.decide``."""
-        await self.cluster.decide(decide, context.within(DECISION_LIMIT_MS))
+        await self.controller.decide(decide, context.within(DECISION_LIMIT_MS))
 
     # -- telling ---------------------------------------------------------------------------------------------------
 
     def header(self, group: GroupId | None = None, epoch: Term | None = None) -> types_pb2.ResponseHeader:
         """The header of a reply about `group`, answered in the term `epoch` if one is given; None: about no group."""
-        leader, known_epoch = (None if group is None else self.host.leader_of(group)) or NOBODY
-        image = self.cluster.image
+        leader, known_epoch = (None if group is None else self.local_partitions.leader_of(group)) or NOBODY
+        image = self.controller.image
         found = None if group is None else image.groups.get(group)
         return types_pb2.ResponseHeader(
-            cluster_id=self.cluster.cluster_id,
-            node_id=self.cluster.node_id,
+            cluster_id=self.controller.cluster_id,
+            node_id=self.controller.node_id,
             leader_epoch=known_epoch if epoch is None else epoch,
             leader_node_id=leader,
             topic_partitions=0 if found is None else len(image.topics[found[0]].partitions),
@@ -188,18 +188,18 @@ class MetadataView:
 
     def controller_header(self) -> types_pb2.ResponseHeader:
         """The header of a reply about the cluster as a whole."""
-        leader, epoch = self.cluster.controller() or NOBODY
+        leader, epoch = self.controller.controller() or NOBODY
         return types_pb2.ResponseHeader(
-            cluster_id=self.cluster.cluster_id,
-            node_id=self.cluster.node_id,
+            cluster_id=self.controller.cluster_id,
+            node_id=self.controller.node_id,
             leader_epoch=epoch,
             leader_node_id=leader,
         )
 
     def high_watermark(self, group_id: GroupId) -> Offset:
         """First offset not visible to consumers, as of now; 0 where this node holds no replica of the group."""
-        group = self.host.replicas.group(group_id)
-        return Offset(0) if group is None else group.machine.next_offset
+        replica = self.local_partitions.replicas.group(group_id)
+        return Offset(0) if replica is None else replica.machine.next_offset
 
     def topic_info(self, topic: TopicRecord) -> broker_pb2.TopicInfo:
         """`topic` with its leaders, as far as they are known here."""
@@ -219,21 +219,21 @@ class MetadataView:
         return info
 
     def topics(self, include_internal: bool = False) -> list[broker_pb2.TopicInfo]:
-        topics = (topic for _, topic in sorted(self.cluster.image.topics.items()))
+        topics = (topic for _, topic in sorted(self.controller.image.topics.items()))
         return [self.topic_info(topic) for topic in topics if include_internal or topic.kind is TopicKind.RECORDS]
 
     def nodes(self) -> list[broker_pb2.NodeInfo]:
-        return [node_info(node) for _, node in sorted(self.cluster.image.nodes.items())]
+        return [node_info(node) for _, node in sorted(self.controller.image.nodes.items())]
 
     def _partition_info(self, partition: PartitionRecord) -> broker_pb2.PartitionInfo:
-        leader, epoch = self.host.leader_of(partition.group) or NOBODY
+        leader, epoch = self.local_partitions.leader_of(partition.group) or NOBODY
         return broker_pb2.PartitionInfo(
             partition=partition.partition,
             group_id=partition.group,
             leader_node_id=leader,
             leader_epoch=epoch,
             replicas=[replica.node for replica in partition.replicas],
-            in_sync=self.host.in_sync(partition.group),
+            in_sync=self.local_partitions.in_sync(partition.group),
         )
 
 
@@ -267,8 +267,8 @@ class RoundRobin:
     """The partitions of each topic, one after the other. A count for all topics would give each topic of an exchange
     the same partition every time."""
 
-    def __init__(self, host: LocalPartitions) -> None:
-        self._host = host
+    def __init__(self, local_partitions: LocalPartitions) -> None:
+        self._local_partitions = local_partitions
         self._taken = Counter[str]()
 
     def next(self, topic: TopicRecord) -> PartitionId:
@@ -276,5 +276,5 @@ class RoundRobin:
         turn, count = self._taken[topic.name], len(topic.partitions)
         self._taken[topic.name] += 1
         order = [topic.partitions[(turn + step) % count] for step in range(count)]
-        led = (partition for partition in order if self._host.leader_of(partition.group) is not None)
+        led = (partition for partition in order if self._local_partitions.leader_of(partition.group) is not None)
         return next(led, order[0]).partition

@@ -14,45 +14,45 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from raftmq.common.ids import GroupId, Tick
-from raftmq.core.metadata.balance import BalancePlan, Measured, PlannedMove, movable, plan_balance
+from raftmq.core.metadata.balance import BalancePlan, Measurements, PlannedMove, movable, plan_balance
 from raftmq.core.metadata.events import AssignmentChanged, Event, MoveBegun
 from raftmq.core.metadata.image import MetadataImage, OperationRecord
 from raftmq.core.metadata.operations import MOVES_AT_ONCE
-from raftmq.node.controller.measuring import Measuring
+from raftmq.node.controller.measuring import LoadMeter
 from raftmq.node.interfaces import Clock
 from raftmq.node.replica.local_partitions import LocalPartitions
 
 
 @dataclass(slots=True)
-class _Course:
+class _BalanceRun:
     plan: BalancePlan
     size: Mapping[GroupId, int]
     resumes: Tick
     """When the next move may begin."""
 
 
-class Balancing:
+class Balancer:
     """`bytes_per_s`: replicas are moved no faster than this on average, all nodes together."""
 
-    def __init__(self, host: LocalPartitions, measuring: Measuring, clock: Clock, bytes_per_s: int) -> None:
-        self._host = host
+    def __init__(self, local_partitions: LocalPartitions, measuring: LoadMeter, clock: Clock, bytes_per_s: int) -> None:
+        self._local_partitions = local_partitions
         self._measuring = measuring
         self._clock = clock
         self._bytes_per_s = bytes_per_s
-        self._courses: dict[int, _Course] = {}
+        self._courses: dict[int, _BalanceRun] = {}
 
-    async def plan(self, image: MetadataImage) -> tuple[BalancePlan, Measured]:
+    async def plan(self, image: MetadataImage) -> tuple[BalancePlan, Measurements]:
         """Plan how to balance the cluster from where it is now."""
         measured = await self._measuring.survey(image)
-        in_sync = {group: self._host.in_sync(group) for group in image.groups}
+        in_sync = {group: self._local_partitions.in_sync(group) for group in image.groups}
         # For thousands of partitions this takes longer than heartbeats may wait.
         return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
 
-    def follow(self, operation: int, plan: BalancePlan, measured: Measured) -> None:
+    def follow(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:
         """From now on the operation has this plan."""
         known = self._courses.get(operation)
         resumes = self._clock.tick() if known is None else known.resumes
-        self._courses[operation] = _Course(plan, measured.size, resumes)
+        self._courses[operation] = _BalanceRun(plan, measured.size, resumes)
 
     def forget(self, operation: int | None = None) -> None:
         """The operation is over; None: this node no longer leads the controller."""
@@ -79,7 +79,7 @@ class Balancing:
                 break
             found = image.partition(move.group)
             assert found is not None, "the move is due"
-            if move.group not in begun and move.source in movable(found[1], self._host.in_sync(move.group)):
+            if move.group not in begun and move.source in movable(found[1], self._local_partitions.in_sync(move.group)):
                 begun[move.group] = MoveBegun(operation.id, move.group, move.source, move.target)
                 size += course.size.get(move.group, 0)
         return list(begun.values())
@@ -111,7 +111,7 @@ class Balancing:
             found = image.partition(group)
             if found is None or found[1].move is not None or set(found[1].replicas) != set(replicas):
                 continue
-            if {replica.node for replica in replicas} <= set(self._host.in_sync(group)):
+            if {replica.node for replica in replicas} <= set(self._local_partitions.in_sync(group)):
                 changes.append(AssignmentChanged(group, replicas))
         return changes
 

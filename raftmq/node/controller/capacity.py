@@ -27,7 +27,7 @@ LARGE = 100
 UNCOUNTED = 1_000
 """Replicas that a node manages in any case. A node with fewer replicas is late for other reasons, which do not grow
 with the number of replicas."""
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 """If a large topic has partitions without a leader for longer than this, other topics no longer wait for it: elections
 do not take that long."""
 
@@ -93,7 +93,7 @@ class Capacity:
     def created(self, groups: Sequence[GroupId]) -> None:
         if len(groups) > LARGE:
             self._electing = list(groups)
-            self._until = asyncio.get_running_loop().time() + PATIENCE_S
+            self._until = asyncio.get_running_loop().time() + TIMEOUT_S
 
     async def led(self, waiting: list[GroupId]) -> None:
         """Return when all groups in `waiting` have a leader. Each group is removed from `waiting` once its leader is

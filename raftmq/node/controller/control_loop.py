@@ -61,14 +61,14 @@ class ControlLoop:
     def __init__(
         self,
         controller: Controller,
-        host: LocalPartitions,
+        local_partitions: LocalPartitions,
         me: NodeRegistered,
         forward: Forward,
         clock: Clock,
         session_timeout_ms: int,
     ) -> None:
         self._controller = controller
-        self._host = host
+        self._local_partitions = local_partitions
         self._me = me
         self._forward = forward
         self._session_timeout_ms = session_timeout_ms
@@ -82,11 +82,11 @@ class ControlLoop:
         self._complained: str | None = None
         self._registered_in: MetadataImage | None = None
         """The image that was found to have the present registration of this node."""
-        self.refusal = ""
+        self.rejection = ""
         """Why the controller refuses to register this node: the node stays outside until an operator changes that."""
         self._mistake = ""
         self.metadata_group = MetadataGroup(
-            host.replicas, clock, lambda replica: self._silence(replica) >= session_timeout_ms
+            local_partitions.replicas, clock, lambda replica: self._silence(replica) >= session_timeout_ms
         )
 
     async def run(self) -> None:
@@ -118,8 +118,8 @@ class ControlLoop:
     @property
     def trouble(self) -> str:
         """What keeps this node from its part in the cluster until an operator acts; "" if nothing does."""
-        if self.refusal:
-            return f"this node is refused: {self.refusal}"
+        if self.rejection:
+            return f"this node is refused: {self.rejection}"
         return f"its upkeep fails, and the log says where: {self._mistake}" if self._mistake else ""
 
     def _complain(self, error: RaftmqError) -> None:
@@ -134,15 +134,15 @@ class ControlLoop:
             return
         known = image.nodes.get(self._me.id.node)
         if known is not None and known.id == self._me.id and image.replay(self._me).nodes == image.nodes:
-            self._registered_in, self.refusal = image, ""
+            self._registered_in, self.rejection = image, ""
             return
         if self.is_removed:
             raise NotReady("this node was removed from the cluster: stop it")
         try:
             await self._controller.register(self._me, CALL_TIMEOUT_MS)
-            self.refusal = ""
-        except (PreconditionFailed, InvalidArgument) as refusal:
-            self.refusal = refusal.message
+            self.rejection = ""
+        except (PreconditionFailed, InvalidArgument) as error:
+            self.rejection = error.message
             raise
         except NoLeader:
             if image.nodes:
@@ -162,28 +162,28 @@ class ControlLoop:
         lead these partitions better."""
         now = self._clock.tick()
         self._yielded = {group: until for group, until in self._yielded.items() if until > now}
-        is_short = self._host.replicas.heartbeats.disk is not DiskLevel.AMPLE
-        replicas, resting = self._host.replicas, {CONTROLLER_GROUP, *self._yielded}
+        is_short = self._local_partitions.replicas.heartbeats.disk is not DiskLevel.AMPLE
+        replicas, resting = self._local_partitions.replicas, {CONTROLLER_GROUP, *self._yielded}
         bad = replicas.led if is_short else [group.id for group in replicas.unwritten() if self._lags(group, now)]
         candidates = sorted(group for group in bad if group not in resting)
         for group in candidates[:TRANSFERS_AT_ONCE]:
             self._yielded[group] = now + REST_AFTER_YIELD_MS
             disk = "low" if is_short else "slow"
             try:
-                target = self._host.transfer(group, None)
-            except RaftmqError as refusal:
-                _log.info("leadership stays on a bad disk", group=group, disk=disk, reason=refusal.message)
+                target = self._local_partitions.transfer(group, None)
+            except RaftmqError as error:
+                _log.info("leadership stays on a bad disk", group=group, disk=disk, reason=error.message)
             else:
                 _log.info("moving leadership off a bad disk", group=group, disk=disk, to=target)
 
-    def _lags(self, group: Replica, now: Tick) -> bool:
-        if not group.is_leader:
+    def _lags(self, replica: Replica, now: Tick) -> bool:
+        if not replica.is_leader:
             return False  # a newer leader was just heard, and this leadership is about to end
-        leadership = self._host.replicas.leadership(group.id)
+        leadership = self._local_partitions.replicas.leadership(replica.id)
         return leadership is not None and leadership.in_sync.leader_lags(now)
 
     def _leads(self) -> bool:
-        group = self._host.replicas.group(CONTROLLER_GROUP)
+        group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
         if group is None or not group.can_serve():
             self._term = None
             return False
@@ -195,7 +195,7 @@ class ControlLoop:
     def _silence(self, member: ReplicaId) -> int:
         """Return how long a member has been silent, in milliseconds. A node that runs with another disk counts as
         silent: it does not have the replicas that were placed on the old disk."""
-        replicas = self._host.replicas
+        replicas = self._local_partitions.replicas
         strange = member.node != replicas.me.node and replicas.heartbeats.peer(member.node).store != member.store
         return self._session_timeout_ms if strange else replicas.silence(member.node)
 
@@ -210,7 +210,7 @@ class ControlLoop:
         assert self._sessions is not None
         now = self._clock.tick()
         self._resting = {group: until for group, until in self._resting.items() if until > now}
-        image, news = self._controller.image, self._host.replicas.leader_news
+        image, news = self._controller.image, self._local_partitions.replicas.leader_news
         if self._balanced[0] is image.topics and self._balanced[1] == news:
             return
         leaders = self._controller.leaders()
@@ -220,7 +220,7 @@ class ControlLoop:
         planned = plan_transfers(
             image,
             leaders,
-            {group: self._host.in_sync(group) for group in leaders},
+            {group: self._local_partitions.in_sync(group) for group in leaders},
             {node: self._sessions.age(node, now) for node in image.nodes},
             limit=TRANSFERS_AT_ONCE,
             resting=self._resting,
@@ -236,7 +236,7 @@ class ControlLoop:
         topic, partition = found
         _log.info("moving leader back", topic=topic.name, partition=partition.partition, to=transfer.target)
         if transfer.source == self._controller.node_id:
-            self._host.transfer(transfer.group, transfer.target)
+            self._local_partitions.transfer(transfer.group, transfer.target)
             return
         request = cluster_pb2.TransferLeaderRequest(
             topic=topic.name, partition=partition.partition, to_node_id=transfer.target
@@ -299,8 +299,8 @@ class MetadataGroup:
                 membership.propose_membership(
                     self._replicas, CONTROLLER_GROUP, found.index, plan.target, self._clock.tick()
                 )
-        except RaftmqError as refusal:
-            self.waits = refusal.message
+        except RaftmqError as error:
+            self.waits = error.message
 
 
 class Sessions:

@@ -68,11 +68,13 @@ NAME_SHOWN = 100
 class Controller:
     """See the module docstring. ``forward`` reaches the same class on another node, by ``handle``."""
 
-    def __init__(self, config: ClusterConfig, cluster_id: str, host: LocalPartitions, forward: Forward) -> None:
+    def __init__(
+        self, config: ClusterConfig, cluster_id: str, local_partitions: LocalPartitions, forward: Forward
+    ) -> None:
         self._config = config
         self.cluster_id = cluster_id
         self.cluster_name = config.cluster
-        self._host = host
+        self._local_partitions = local_partitions
         self._forward = forward
         self._policy = TopicPolicy(
             partitions=config.defaults.partitions,
@@ -82,14 +84,16 @@ class Controller:
             topics_total_max=config.limits.max_topics,
             partitions_total_max=config.limits.max_partitions,
         )
-        self._replay = ReplayProgress(host.replicas)
-        self._capacity = Capacity(host.lateness_of, self._is_led, self.change, config.timeouts.election_timeout_ms)
+        self._replay = ReplayProgress(local_partitions.replicas)
+        self._capacity = Capacity(
+            local_partitions.lateness_of, self._is_led, self.change, config.timeouts.election_timeout_ms
+        )
         self.queue_groups = QueueGroups(self)
         self.producer_ids = ProducerIds(self)
-        self.upgrade = Upgrade(self, host.replicas.heartbeats, config.timeouts.downgrade_window_ms)
-        self.truncation = MetadataTruncation(host)
+        self.upgrade = Upgrade(self, local_partitions.replicas.heartbeats, config.timeouts.downgrade_window_ms)
+        self.truncation = MetadataTruncation(local_partitions)
         self.internal_partitions = INTERNAL_PARTITIONS
-        self._decisions = Decisions(host, self._replayed)
+        self._decisions = Decisions(local_partitions, self._replayed)
         self._changed = asyncio.Event()
 
     # -- reads -----------------------------------------------------------------------------------------------------
@@ -97,14 +101,14 @@ class Controller:
     @property
     def image(self) -> MetadataImage:
         """The metadata as of the last entry applied on this node; the empty image before the first entry."""
-        group = self._host.replicas.group(CONTROLLER_GROUP)
-        return group.machine.image if group is not None and isinstance(group.machine, MetadataMachine) else _EMPTY
+        replica = self._local_partitions.replicas.group(CONTROLLER_GROUP)
+        return replica.machine.image if replica is not None and isinstance(replica.machine, MetadataMachine) else _EMPTY
 
     def is_current(self) -> bool:
         """Return whether the image is up to date, as far as this node can know: then what the image does not show does
         not exist, or is new. Otherwise the image is still being replayed, or this node was removed and gets no more
         updates: what the image does not show may well exist."""
-        return self._replay.is_current() and self._host.replicas.me not in self.image.removed
+        return self._replay.is_current() and self._local_partitions.replicas.me not in self.image.removed
 
     def has_read(self) -> bool:
         """Return whether the image has all that this node knew to be committed when this process began."""
@@ -117,14 +121,14 @@ class Controller:
 
     @property
     def node_id(self) -> NodeId:
-        return self._host.replicas.me.node
+        return self._local_partitions.replicas.me.node
 
     def controller(self) -> tuple[NodeId, Term] | None:
         """Return the leader of the metadata group, as far as this node knows."""
-        return self._host.leader_of(CONTROLLER_GROUP)
+        return self._local_partitions.leader_of(CONTROLLER_GROUP)
 
     def node_silence_ms(self, node: NodeId) -> int:
-        return self._host.replicas.silence(node)
+        return self._local_partitions.replicas.silence(node)
 
     def wake_waiting(self) -> None:
         """Wake all callers of ``news`` on this node: something that they may wait for has changed."""
@@ -147,7 +151,7 @@ class Controller:
         return await self._decisions.make(decide, timeout_ms)
 
     def _leading(self) -> Replica:
-        group = self._host.replicas.group(CONTROLLER_GROUP)
+        group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
         if group is None or not group.is_leader:
             raise NotLeader("this node does not lead the controller")
         return group
@@ -174,7 +178,9 @@ class Controller:
         self._leading()
 
         def alter(image: MetadataImage) -> Sequence[Event]:
-            return topics.alter_topic(image, request, self._policy, self._host.wall_ms(), self._unreachable(image))
+            return topics.alter_topic(
+                image, request, self._policy, self._local_partitions.wall_ms(), self._unreachable(image)
+            )
 
         known = self.image.topics.get(request.name)
         more = 0 if request.partitions is None or known is None else request.partitions - len(known.partitions)
@@ -206,7 +212,7 @@ class Controller:
 
     def _unreachable(self, image: MetadataImage) -> list[NodeId]:
         """Return the nodes that seem to be down. The metadata fences a node only after its session has timed out."""
-        replicas, timeout_ms = self._host.replicas, self._config.timeouts.election_timeout_ms
+        replicas, timeout_ms = self._local_partitions.replicas, self._config.timeouts.election_timeout_ms
         return [
             number
             for number, node in image.nodes.items()
@@ -241,7 +247,7 @@ class Controller:
 
     def members(self) -> list[ReplicaId]:
         """Return the replicas of the metadata group: the node of each replays every decision."""
-        group = self._host.replicas.group(CONTROLLER_GROUP)
+        group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
         return [] if group is None else sorted(group.node.membership.all)
 
     def version_standing(self) -> features.VersionStatus:
@@ -250,7 +256,7 @@ class Controller:
 
     def _is_led(self, group: GroupId) -> bool:
         """Return whether the group's leader has reported which replicas are in sync, or the group no longer exists."""
-        return bool(self._host.in_sync(group)) or group not in self.image.groups
+        return bool(self._local_partitions.in_sync(group)) or group not in self.image.groups
 
     async def _led(self, topic: str, new: Iterable[events.PartitionAssigned], deadline: float) -> None:
         """Wait until each of the partitions `new`, which were just created, has a leader."""
@@ -302,9 +308,9 @@ class Controller:
         no leader is known."""
         leader = self.controller()
         if leader is None:
-            group = self._host.replicas.group(CONTROLLER_GROUP)
+            group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
             voters = () if group is None else group.voters()
-            raise no_leader("the controller", (voter.node for voter in voters), self._host.replicas.silence)
+            raise no_leader("the controller", (voter.node for voter in voters), self._local_partitions.replicas.silence)
         if leader[0] == self.node_id:
             return await self.handle(method, request, timeout_ms)
         return await self._forward(leader[0], method, request, timeout_ms)
@@ -320,11 +326,11 @@ class Controller:
         await self.decide(lambda image: create_internal_topic(image, kind, replicas, partitions), timeout_ms)
 
     async def ensure_groups_topic(self, timeout_ms: int) -> None:
-        await self.patiently(CREATE_INTERNAL_TOPIC[TopicKind.CONSUMER_GROUPS], b"", timeout_ms)
+        await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.CONSUMER_GROUPS], b"", timeout_ms)
 
     async def ensure_transactions_topic(self, timeout_ms: int) -> None:
         """Raises ClusterTooOld, too."""
-        await self.patiently(CREATE_INTERNAL_TOPIC[TopicKind.TRANSACTIONS], b"", timeout_ms)
+        await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.TRANSACTIONS], b"", timeout_ms)
 
     async def catch_up(self, timeout_ms: int) -> bool:
         """Return True when the image has all that was decided before this call; False when `timeout_ms` are over, or no
@@ -343,13 +349,13 @@ class Controller:
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 if not self.image.users.secret:
-                    await self.patiently(ENSURE_SECRET, b"", timeout_ms)
+                    await self.call_with_retries(ENSURE_SECRET, b"", timeout_ms)
                 while not self.image.users.secret:
                     await self.change()
         except TimeoutError:
             raise too_late() from None
 
-    async def patiently(self, method: str, request: bytes, timeout_ms: int) -> bytes:
+    async def call_with_retries(self, method: str, request: bytes, timeout_ms: int) -> bytes:
         """Send a request to the controller's leader, again and again while there is no leader: an election takes a
         second or two. If nodes are missing, raise the error at once: they take longer."""
         loop = asyncio.get_running_loop()
@@ -378,7 +384,7 @@ class Controller:
 
     def leaders(self) -> dict[GroupId, NodeId]:
         """Return the leader of each partition, as far as this node knows."""
-        known = {group: self._host.leader_of(group) for group in self.image.groups}
+        known = {group: self._local_partitions.leader_of(group) for group in self.image.groups}
         return {group: leader[0] for group, leader in known.items() if leader is not None}
 
 

@@ -59,8 +59,8 @@ class _Request:
 class Decisions:
     """``wake`` must be called whenever the controller's group has made progress, or has another leader."""
 
-    def __init__(self, host: LocalPartitions, replay: Replay) -> None:
-        self._host = host
+    def __init__(self, local_partitions: LocalPartitions, replay: Replay) -> None:
+        self._local_partitions = local_partitions
         self._replay = replay
         self._waiting: deque[_Request] = deque()
         self._is_due = False
@@ -89,7 +89,7 @@ class Decisions:
         """Make the decisions that wait, if they can be made now."""
         self._is_due = False
         while self._waiting:
-            group = self._host.replicas.group(CONTROLLER_GROUP)
+            group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
             if self._waiting[0].answer.done():
                 self._waiting.popleft()
             elif group is None or not group.is_leader:
@@ -102,12 +102,12 @@ class Decisions:
                 return
 
     @staticmethod
-    def _is_caught_up(group: Replica) -> bool:
-        return group.can_serve() and group.machine.applied_index == group.node.last_index
+    def _is_caught_up(replica: Replica) -> bool:
+        return replica.can_serve() and replica.machine.applied_index == replica.node.last_index
 
-    def _make_some(self, group: Replica) -> None:
-        assert isinstance(group.machine, MetadataMachine)
-        image, body, made = group.machine.image, b"", list[_Request]()
+    def _make_some(self, replica: Replica) -> None:
+        assert isinstance(replica.machine, MetadataMachine)
+        image, body, made = replica.machine.image, b"", list[_Request]()
         while self._waiting and len(made) < AT_ONCE and len(body) < ENOUGH_BYTES:
             request = self._waiting.popleft()
             if request.answer.done():
@@ -118,7 +118,7 @@ class Decisions:
                     # An event that does not fit must fail its caller here, and not halt every node.
                     fitting, after = self._replay(image, request.outcome)
                     body += events.encode(fitting)  # messages of protobuf in a row are one, with the events of all
-                    image, request.is_proposed = after.at(LogIndex(group.node.last_index + 1)), True
+                    image, request.is_proposed = after.at(LogIndex(replica.node.last_index + 1)), True
             except Exception as error:  # noqa: BLE001  it is its caller's
                 request.outcome = error
             if body:
@@ -128,9 +128,9 @@ class Decisions:
         if made:
             draft = Proposal(events.VERSION, 0, body)
             try:
-                self._host.begin_command(CONTROLLER_GROUP, draft, partial(self._ended, made))
-            except RaftmqError as refusal:
-                self._ended(made, refusal)
+                self._local_partitions.begin_command(CONTROLLER_GROUP, draft, partial(self._ended, made))
+            except RaftmqError as rejection:
+                self._ended(made, rejection)
 
     def _ended(self, made: Sequence[_Request], answer: object) -> None:
         """The entry of these decisions was applied, or `answer` says why that is not known."""

@@ -84,25 +84,25 @@ class Epoch:
 
 
 @frozen
-class Shown:
+class ShownEpochs:
     """The epochs of this disk that a witness may hold: the confirmed epoch, the pending epoch, or none."""
 
     confirmed: Epoch | None = None
     pending: Epoch | None = None
 
-    def next(self, boot: BootCount, entropy: Callable[[int], bytes]) -> Shown:
+    def next(self, boot: BootCount, entropy: Callable[[int], bytes]) -> ShownEpochs:
         """Return these epochs with an epoch to be shown: the pending epoch, or a new one if none is pending."""
         if self.pending is not None:
             return self
         number = self.confirmed.number + 1 if self.confirmed is not None else 1
-        return Shown(self.confirmed, Epoch(number, int.from_bytes(entropy(8)), boot))
+        return ShownEpochs(self.confirmed, Epoch(number, int.from_bytes(entropy(8)), boot))
 
 
 @frozen
 class EpochsRow:
     """The row on disk with the epochs that this disk has shown, and those that it has witnessed."""
 
-    shown: dict[StoreId, Shown]
+    shown: dict[StoreId, ShownEpochs]
     witnessed: dict[StoreId, Epoch]
 
     def encode(self) -> bytes:
@@ -125,7 +125,7 @@ class EpochsRow:
         except DecodeError as error:
             raise StorageError(f"the row of this disk's epochs cannot be read: {error}") from error
         return cls(
-            {StoreId(row.witness_store): from_message(Shown, row) for row in message.shown},
+            {StoreId(row.witness_store): from_message(ShownEpochs, row) for row in message.shown},
             {StoreId(row.store): from_message(Epoch, row.epoch) for row in message.witnessed},
         )
 
@@ -222,7 +222,7 @@ class DiskEpochs:
 
     async def _show(self, peer: PeerInfo) -> None:
         """Have `peer` witness the pending epoch, or a new one. Raises RaftmqError if `peer` does not answer."""
-        shown = self._row.shown.get(peer.store, Shown()).next(self._boot, self._entropy)
+        shown = self._row.shown.get(peer.store, ShownEpochs()).next(self._boot, self._entropy)
         assert shown.pending is not None
         self._row.shown[peer.store] = shown
         await self._save()
@@ -237,7 +237,7 @@ class DiskEpochs:
         if answer.HasField("unknown"):
             await self._lose(f"node {peer.node} has seen a later state of it")
         else:
-            self._row.shown[peer.store] = Shown(confirmed=shown.pending)
+            self._row.shown[peer.store] = ShownEpochs(confirmed=shown.pending)
 
     def _boot_shown_to(self, peer: PeerInfo) -> BootCount | None:
         confirmed = self._row.shown[peer.store].confirmed
@@ -383,7 +383,7 @@ def _suspect_all(store: Store, ours: Mapping[NodeId, peer_pb2.IdentifyResponse])
     boots = [store.identity.boot_count]
     for answer in ours.values():
         held = from_message(Epoch, answer.witnessed) if answer.HasField("witnessed") else None
-        shown[StoreId(answer.me.store)] = Shown(confirmed=held)
+        shown[StoreId(answer.me.store)] = ShownEpochs(confirmed=held)
         boots.append(BootCount(0) if held is None else held.boot_count)
     store.suspect_all(
         Term(max(answer.newest_term for answer in ours.values()) + TERMS_SPARE),

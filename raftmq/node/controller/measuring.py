@@ -9,7 +9,7 @@ from collections.abc import Callable
 import structlog
 
 from raftmq.common.ids import GroupId, NodeId
-from raftmq.core.metadata.balance import Measured
+from raftmq.core.metadata.balance import Measurements
 from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
@@ -24,11 +24,13 @@ UPTIME_LEAST_S = 600
 """Traffic is counted since a process began. The average over a shorter time would say little."""
 
 
-class Measuring:
+class LoadMeter:
     """`free_bytes`: the free space on this node's disk; 0: not known yet."""
 
-    def __init__(self, host: LocalPartitions, forward: Forward, clock: Clock, free_bytes: Callable[[], int]) -> None:
-        self._host = host
+    def __init__(
+        self, local_partitions: LocalPartitions, forward: Forward, clock: Clock, free_bytes: Callable[[], int]
+    ) -> None:
+        self._local_partitions = local_partitions
         self._forward = forward
         self._clock = clock
         self._free_bytes = free_bytes
@@ -36,15 +38,15 @@ class Measuring:
 
     def handle(self) -> bytes:
         """Answer the controller's leader."""
-        traffic, uptime_s = self._host.traffic, (self._clock.tick() - self._began) // 1000
+        traffic, uptime_s = self._local_partitions.traffic, (self._clock.tick() - self._began) // 1000
         answer = peer_pb2.MeasureNodeResponse(free_bytes=self._free_bytes())
-        for group_id, replica in sorted(self._host.replicas.groups.items()):
+        for group_id, replica in sorted(self._local_partitions.replicas.groups.items()):
             moved = sum(flows[group_id].bytes for flows in (traffic.produced, traffic.fetched) if group_id in flows)
             per_s = moved // max(uptime_s, UPTIME_LEAST_S)
             answer.replicas.add(group=group_id, size=replica.stored_bytes, traffic_bytes_per_s=per_s)
         return answer.SerializeToString()
 
-    async def survey(self, image: MetadataImage) -> Measured:
+    async def survey(self, image: MetadataImage) -> Measurements:
         """Ask all nodes that are live. Nodes that do not answer, or run a release that cannot, are left out."""
         live = [number for number, node in sorted(image.nodes.items()) if not node.fenced]
         answers = dict(zip(live, await asyncio.gather(*map(self._ask, live)), strict=True))
@@ -55,11 +57,11 @@ class Measuring:
                 size[group] = max(size.get(group, 0), replica.size)
                 traffic[group] += replica.traffic_bytes_per_s
         free = {node: answer.free_bytes for node, answer in answers.items()}
-        short = [node for node in live if self._host.disk_of(node) is not DiskLevel.AMPLE]
-        return Measured(size, traffic, free, short)
+        short = [node for node in live if self._local_partitions.disk_of(node) is not DiskLevel.AMPLE]
+        return Measurements(size, traffic, free, short)
 
     async def _ask(self, node: NodeId) -> peer_pb2.MeasureNodeResponse:
-        if node == self._host.replicas.me.node:
+        if node == self._local_partitions.replicas.me.node:
             return peer_pb2.MeasureNodeResponse.FromString(self.handle())
         try:
             answer = await self._forward(node, MEASURE_NODE, b"", ASK_WITHIN_MS)

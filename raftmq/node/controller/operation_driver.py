@@ -27,11 +27,11 @@ from raftmq.core.metadata.maps import differences
 from raftmq.core.metadata.outlook import Outlook, moves_of, outlook
 from raftmq.core.raft.types import Membership
 from raftmq.errors import NotLeader, PreconditionFailed, RaftmqError, UnknownOperation
-from raftmq.node.controller.balancing import Balancing
+from raftmq.node.controller.balancing import Balancer
 from raftmq.node.controller.control_loop import MetadataGroup
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.formation import Identify, question
-from raftmq.node.controller.measuring import Measuring
+from raftmq.node.controller.measuring import LoadMeter
 from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.interfaces import Clock
 from raftmq.node.replica.local_partitions import LocalPartitions
@@ -52,23 +52,23 @@ class Operations:
     def __init__(
         self,
         controller: Controller,
-        host: LocalPartitions,
+        local_partitions: LocalPartitions,
         groups: RaftGroupAdmin,
         metadata_group: MetadataGroup,
         identify: Identify,
         clock: Clock,
-        measuring: Measuring,
+        measuring: LoadMeter,
         snapshot_bytes_per_s: int,
     ) -> None:
         self._controller = controller
-        self._host = host
+        self._local_partitions = local_partitions
         self._groups = groups
         self._metadata_group = metadata_group
         self._identify = identify
         self._clock = clock
         self._measuring = measuring
         self._bytes_per_s = snapshot_bytes_per_s
-        self._balancing = Balancing(host, measuring, clock, snapshot_bytes_per_s)
+        self._balancing = Balancer(local_partitions, measuring, clock, snapshot_bytes_per_s)
         self._waits: dict[int, str] = {}
         self._stepped = False
 
@@ -171,7 +171,7 @@ class Operations:
 
     async def _who(self, host: str, port: int, field: str) -> ReplicaId:
         """Return the node and disk that answer at an address. Raises PreconditionFailed."""
-        me = self._host.replicas.me
+        me = self._local_partitions.replicas.me
         try:
             request = question(self._controller.cluster_name, me)
             answer = await self._identify(host, port, request, IDENTIFY_WITHIN_S)
@@ -204,7 +204,11 @@ class Operations:
         return operation
 
     def _in_sync(self, image: MetadataImage) -> dict[GroupId, tuple[NodeId, ...]]:
-        return {group: self._host.in_sync(group) for group in image.groups if self._host.leader_of(group) is not None}
+        return {
+            group: self._local_partitions.in_sync(group)
+            for group in image.groups
+            if self._local_partitions.leader_of(group) is not None
+        }
 
     async def _in_sync_after_elections(self) -> Callable[[MetadataImage], operations.InSync]:
         """Wait for elections in progress, and return a function like ``_in_sync``.
@@ -232,7 +236,7 @@ class Operations:
         while True:
             await asyncio.sleep(BUSY_INTERVAL_S if self._stepped else INTERVAL_S)
             self._stepped = False
-            while not self._host.leads(CONTROLLER_GROUP) or not self._controller.image.running():
+            while not self._local_partitions.leads(CONTROLLER_GROUP) or not self._controller.image.running():
                 self._waits.clear()
                 self._balancing.forget()
                 await self._controller.change()
@@ -244,7 +248,7 @@ class Operations:
                 _log.exception("driving operations failed")
 
     async def _round(self) -> None:
-        await self._host.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
+        await self._local_partitions.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
         image = self._controller.image
         running = image.running()
         waits = await asyncio.gather(*(self._reason_of(self._drive(image, operation)) for operation in running))
@@ -256,7 +260,7 @@ class Operations:
         try:
             return await work
         except NotLeader:
-            if not self._host.leads(CONTROLLER_GROUP):
+            if not self._local_partitions.leads(CONTROLLER_GROUP):
                 raise
             return "a leader is being elected"
         except RaftmqError as error:
@@ -364,14 +368,16 @@ class Operations:
 
 
 @frozen
-class Checked(OperationRecord):
+class DryRunOperation(OperationRecord):
     """An operation that was only checked, and has not begun."""
 
     outlook: Outlook | None = None
 
 
-def _checked(operation: OperationRecord, foreseen: Outlook) -> Checked:
-    return Checked(**{field.name: getattr(operation, field.name) for field in fields(operation)}, outlook=foreseen)
+def _checked(operation: OperationRecord, foreseen: Outlook) -> DryRunOperation:
+    return DryRunOperation(
+        **{field.name: getattr(operation, field.name) for field in fields(operation)}, outlook=foreseen
+    )
 
 
 def _balanced(plan: BalancePlan, wall_ms: int) -> OperationRecord:
@@ -391,8 +397,8 @@ def _is_lost(image: MetadataImage, operation: OperationRecord, partition: Partit
     if partition.move is None:
         return False
     known = image.nodes.get(partition.move.target.node)
-    is_away = known is not None and (known.fenced or known.leaving)
-    return not image.admits(partition.move.target) or (operation.kind is OperationKind.BALANCE and is_away)
+    is_down = known is not None and (known.fenced or known.leaving)
+    return not image.admits(partition.move.target) or (operation.kind is OperationKind.BALANCE and is_down)
 
 
 def _settled(
@@ -454,13 +460,13 @@ REFILL_INTERVAL_S = 0.5
 AT_ONCE = 10
 
 
-class Refilling:
+class VoterRestorer:
     """Gives the replicas of recovered partitions their votes back. Each node has one instance, which acts while its
     node leads the controller. ``run`` returns when cancelled."""
 
-    def __init__(self, controller: Controller, host: LocalPartitions, groups: RaftGroupAdmin) -> None:
+    def __init__(self, controller: Controller, local_partitions: LocalPartitions, groups: RaftGroupAdmin) -> None:
         self._controller = controller
-        self._host = host
+        self._local_partitions = local_partitions
         self._groups = groups
         self._looked_at: MetadataImage | None = None
         self._vacant: dict[GroupId, PartitionRecord] = {}
@@ -471,7 +477,7 @@ class Refilling:
     async def run(self) -> None:
         while True:
             await asyncio.sleep(REFILL_INTERVAL_S)
-            if not self._host.leads(CONTROLLER_GROUP):
+            if not self._local_partitions.leads(CONTROLLER_GROUP):
                 self._looked_at = None
                 await self._controller.change()
                 continue
@@ -491,7 +497,7 @@ class Refilling:
             return
         # As in ``Operations``: after the barrier this node knows all earlier decisions, and it reads each group's
         # configuration before each step.
-        await self._host.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
+        await self._local_partitions.barrier(CONTROLLER_GROUP, CALL_TIMEOUT_MS)
         if self._controller.image is not image:
             return
         await asyncio.gather(*(self._step(partition) for _, partition in sorted(self._short.items())[:AT_ONCE]))

@@ -185,12 +185,10 @@ class PeerDiscovery:
                     self._peers.report(NodeId(peer.node), peer.peer_host, peer.peer_port, unreached)
         self.members = frozenset(reported) or self.members
         # If no node answers, the addresses reported earlier may still be right.
-        strangers = {
-            node: reported[node] for node in sorted(reported.keys() - set(known) - {self._me})
-        } or self.addresses
-        if strangers != self.addresses:
-            _log.info("heard of nodes that joined meanwhile", nodes=sorted(strangers))
-            self.addresses = strangers
+        unknown = {node: reported[node] for node in sorted(reported.keys() - set(known) - {self._me})} or self.addresses
+        if unknown != self.addresses:
+            _log.info("heard of nodes that joined meanwhile", nodes=sorted(unknown))
+            self.addresses = unknown
             self._heard()
         self._find(answers)
         self._complain(answers)

@@ -27,12 +27,14 @@ class ProducerIds:
 
     async def allocate(self, count: int, timeout_ms: int) -> int:
         """Return the first of `count` consecutive ids, from this node's block or from a new block. Raises as
-        ``patiently``."""
+        ``call_with_retries``."""
         assert 0 < count <= nodes.PRODUCER_ID_BLOCK
         async with self._allocating:
             block = self._block
             if len(block) < count:
-                block = _ids(await self._controller.patiently(ALLOCATE_PRODUCER_IDS, self._request(), timeout_ms))
+                block = _ids(
+                    await self._controller.call_with_retries(ALLOCATE_PRODUCER_IDS, self._request(), timeout_ms)
+                )
             left = block[count:]
             # Keep the longer rest, so that a few large requests do not use up the ids for many small requests.
             if len(left) > len(self._block) or block is self._block:

@@ -58,7 +58,7 @@ class QueueGroups:
         queue_groups.check_group_name(name)
         deadline = asyncio.get_running_loop().time() + timeout_ms / 1000
         request = storage_pb2.EnsureQueueGroup(topic=topic, name=name).SerializeToString()
-        await self._controller.patiently(ENSURE_QUEUE_GROUP, request, timeout_ms)
+        await self._controller.call_with_retries(ENSURE_QUEUE_GROUP, request, timeout_ms)
         try:
             async with asyncio.timeout_at(deadline):
                 while (found := self.known(topic, name)) is None:

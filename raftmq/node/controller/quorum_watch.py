@@ -45,9 +45,9 @@ class QuorumWatch:
         self._seen = seen
         if seen != before or seen == self._logged:
             return
-        for away, groups in seen.items():
-            if self._logged.get(away) != groups:
-                _log.error("quorum lost", away=list(away), count=len(groups), partitions=self._named(groups))
+        for down, groups in seen.items():
+            if self._logged.get(down) != groups:
+                _log.error("quorum lost", away=list(down), count=len(groups), partitions=self._named(groups))
         if not seen:
             _log.info("quorum is back", count=len({group for groups in self._logged.values() for group in groups}))
         self._logged = seen
@@ -58,9 +58,9 @@ class QuorumWatch:
         found: dict[tuple[NodeId, ...], list[GroupId]] = {}
         for group_id, group in self._replicas.groups.items() if silent else ():
             if group.halted is None and group.node.leader is None:
-                away = missing((voter.node for voter in group.voters()), silent.__contains__)
-                if away:
-                    found.setdefault(tuple(away), []).append(group_id)
+                down = missing((voter.node for voter in group.voters()), silent.__contains__)
+                if down:
+                    found.setdefault(tuple(down), []).append(group_id)
         return found
 
     def _named(self, groups: list[GroupId]) -> str:

@@ -21,8 +21,8 @@ GROUP_METHODS = frozenset((INSPECT_GROUP, CHANGE_GROUP))
 class RaftGroupAdmin:
     """Sends requests to the leaders of groups, and answers such requests (``handle``). Errors are RaftmqError."""
 
-    def __init__(self, host: LocalPartitions, forward: Forward, clock: Clock) -> None:
-        self._host = host
+    def __init__(self, local_partitions: LocalPartitions, forward: Forward, clock: Clock) -> None:
+        self._local_partitions = local_partitions
         self._forward = forward
         self._clock = clock
 
@@ -43,31 +43,33 @@ class RaftGroupAdmin:
         """Answer a request, as the leader of a group."""
         if method == INSPECT_GROUP:
             group_id = GroupId(peer_pb2.InspectGroupRequest.FromString(request).group)
-            await self._host.barrier(group_id, timeout_ms)
-            found = membership.configuration(self._host.replicas, group_id, self._clock.tick())
+            await self._local_partitions.barrier(group_id, timeout_ms)
+            found = membership.configuration(self._local_partitions.replicas, group_id, self._clock.tick())
             return _to_proto(found).SerializeToString()
         change = peer_pb2.ChangeGroupRequest.FromString(request)
         target = membership_from_proto(change.target)
         expected = LogIndex(change.expected_index)
-        membership.propose_membership(self._host.replicas, GroupId(change.group), expected, target, self._clock.tick())
+        membership.propose_membership(
+            self._local_partitions.replicas, GroupId(change.group), expected, target, self._clock.tick()
+        )
         return peer_pb2.ChangeGroupResponse().SerializeToString()
 
     async def _ask(self, group_id: GroupId, method: str, request: bytes, timeout_ms: int) -> bytes:
         leader = self._leader(group_id)
         if leader is None:
             raise NoLeader(f"no leader of group {group_id} is known")
-        if leader == self._host.replicas.me.node:
+        if leader == self._local_partitions.replicas.me.node:
             return await self.handle(method, request, timeout_ms)
         return await self._forward(leader, method, request, timeout_ms)
 
     def _leader(self, group_id: GroupId) -> NodeId | None:
         """Return the leader that the replica on this node knows, or else the leader of the last notice: the replica may
         have been removed from the group, and then gets no more messages."""
-        leader = self._host.leader_of(group_id)
+        leader = self._local_partitions.leader_of(group_id)
         if leader is not None:
             return leader[0]
-        notice = self._host.replicas.leaders.get(group_id)
-        return None if notice is None or notice.leader == self._host.replicas.me.node else notice.leader
+        notice = self._local_partitions.replicas.leaders.get(group_id)
+        return None if notice is None or notice.leader == self._local_partitions.replicas.me.node else notice.leader
 
 
 def _to_proto(found: Configuration) -> peer_pb2.InspectGroupResponse:

@@ -75,17 +75,17 @@ class ReplayProgress:
         self._began_in = None if group is None else group.node.term_at(group.node.last_index)
 
     def is_current(self) -> bool:
-        group = self._replicas.group(CONTROLLER_GROUP)
-        if group is None:
+        replica = self._replicas.group(CONTROLLER_GROUP)
+        if replica is None:
             return False
         if self._commit_at_start is None:
-            self._commit_at_start = group.node.commit_index if group.can_serve() else group.node.heard_commit
-        applied = group.machine.applied_index
-        term = group.node.term_at(applied)
+            self._commit_at_start = replica.node.commit_index if replica.can_serve() else replica.node.heard_commit
+        applied = replica.machine.applied_index
+        term = replica.node.term_at(applied)
         is_current = (
             self._commit_at_start is not None
             and applied >= self._commit_at_start
-            and term == group.node.term
+            and term == replica.node.term
             and (applied >= self._began_at or term != self._began_in)
         )
         self._was_current = self._was_current or is_current
@@ -94,8 +94,8 @@ class ReplayProgress:
     def has_read(self) -> bool:
         """Return whether this node has applied everything that the previous process knew to be committed."""
         if not self._has_read:
-            group = self._replicas.group(CONTROLLER_GROUP)
-            self._has_read = group is None or group.machine.applied_index >= self._committed_before
+            replica = self._replicas.group(CONTROLLER_GROUP)
+            self._has_read = replica is None or replica.machine.applied_index >= self._committed_before
         return self._has_read
 
     def was_current(self) -> bool:

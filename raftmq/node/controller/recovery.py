@@ -40,10 +40,10 @@ from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.formation import Identify, ask_all, question
 from raftmq.node.interfaces import Clock, Forward, PeerInfo
 from raftmq.node.replica.local_partitions import LocalPartitions
-from raftmq.node.replica.recovery import Held, held
+from raftmq.node.replica.recovery import SurvivingReplica, held
 
 
-def held_to_proto(replicas: Iterable[Held], heard: Sequence[ReplicaId]) -> peer_pb2.SurveyReplicasResponse:
+def held_to_proto(replicas: Iterable[SurvivingReplica], heard: Sequence[ReplicaId]) -> peer_pb2.SurveyReplicasResponse:
     response = peer_pb2.SurveyReplicasResponse(heard=to_fields(tuple(heard)))
     for replica in replicas:
         fields = to_fields(replica)
@@ -53,13 +53,15 @@ def held_to_proto(replicas: Iterable[Held], heard: Sequence[ReplicaId]) -> peer_
     return response
 
 
-def held_from_proto(message: peer_pb2.SurveyReplicasResponse, disk: ReplicaId) -> tuple[list[Held], list[ReplicaId]]:
+def held_from_proto(
+    message: peer_pb2.SurveyReplicasResponse, disk: ReplicaId
+) -> tuple[list[SurvivingReplica], list[ReplicaId]]:
     """Return the replicas on `disk`, and the disks that its node hears."""
     replicas = []
     for replica in message.replicas:
         has_voters = replica.HasField("membership")
         membership = membership_from_proto(replica.membership) if has_voters else Membership(frozenset())
-        replicas.append(from_message(Held, replica, replica=disk, membership=membership))
+        replicas.append(from_message(SurvivingReplica, replica, replica=disk, membership=membership))
     return replicas, _replicas_from(message.heard)
 
 
@@ -75,57 +77,57 @@ def terms_from(messages: Iterable[peer_pb2.GroupTerm]) -> dict[GroupId, tuple[Te
 
 
 @frozen
-class Lost:
+class LostGroup:
     """A Raft group that has lost its majority."""
 
     group: GroupId
-    best: Held
+    best: SurvivingReplica
     """The state of the replica with the most complete log."""
     left: tuple[ReplicaId, ...]
     """All replicas that are left and can be read, with that of `best`, ascending."""
     gone: tuple[ReplicaId, ...]
     newest_term: Term
-    begins_anew: bool = False
+    is_recreated: bool = False
     """No replica of the group is left: an empty replica is to be made on the disk of `best`."""
 
 
 @frozen
-class Plan:
+class QuorumRecoveryPlan:
     """``id`` identifies exactly this plan. It is empty when no group needs recovery."""
 
     id: str
     given_up: tuple[ReplicaId, ...]
-    groups: tuple[Lost, ...]
+    groups: tuple[LostGroup, ...]
 
 
 def make_plan(
     cluster_id: str,
     nodes: Sequence[ReplicaId],
-    held: Iterable[Held],
+    held: Iterable[SurvivingReplica],
     assigned: Mapping[GroupId, Sequence[ReplicaId]],
     terms: Mapping[GroupId, Term],
-) -> Plan:
+) -> QuorumRecoveryPlan:
     """`nodes`: the remaining nodes with their disks; `held`: all replicas on these disks. `assigned`: the disks that
     should have replicas of each partition; `terms`: the last known term in which each partition had a leader."""
-    by_group: dict[GroupId, list[Held]] = {}
+    by_group: dict[GroupId, list[SurvivingReplica]] = {}
     for item in held:
         by_group.setdefault(item.group, []).append(item)
     found = [_lost(replicas, nodes) for _, replicas in sorted(by_group.items())]
     for group, replicas in sorted(assigned.items()):
         if group not in by_group and not set(replicas) & set(nodes):
-            found.append(_anew(group, replicas, nodes, terms.get(group, Term(0))))
+            found.append(_recreated(group, replicas, nodes, terms.get(group, Term(0))))
     lost = [item for item in found if item is not None]
     given_up = tuple(sorted({member for group in lost for member in group.gone}))
-    return Plan(_digest(cluster_id, given_up, lost) if lost else "", given_up, tuple(lost))
+    return QuorumRecoveryPlan(_digest(cluster_id, given_up, lost) if lost else "", given_up, tuple(lost))
 
 
-def _anew(group: GroupId, replicas: Sequence[ReplicaId], nodes: Sequence[ReplicaId], term: Term) -> Lost:
+def _recreated(group: GroupId, replicas: Sequence[ReplicaId], nodes: Sequence[ReplicaId], term: Term) -> LostGroup:
     disk = nodes[group % len(nodes)]
-    empty = Held(disk, group, term, Term(0), LogIndex(0), Membership(frozenset()))
-    return Lost(group, empty, (disk,), tuple(sorted(taken(replicas))), term, begins_anew=True)
+    empty = SurvivingReplica(disk, group, term, Term(0), LogIndex(0), Membership(frozenset()))
+    return LostGroup(group, empty, (disk,), tuple(sorted(taken(replicas))), term, is_recreated=True)
 
 
-def _lost(replicas: Sequence[Held], nodes: Collection[ReplicaId]) -> Lost | None:
+def _lost(replicas: Sequence[SurvivingReplica], nodes: Collection[ReplicaId]) -> LostGroup | None:
     """Return None if the group has a majority and can elect a leader, or if none of its replicas can be read."""
     readable = [state for state in replicas if state.reads and state.replica in state.membership.all]
     if not readable:
@@ -137,10 +139,10 @@ def _lost(replicas: Sequence[Held], nodes: Collection[ReplicaId]) -> Lost | None
     if _is_majority(best.membership, {state.replica for state in readable if state.votes}):
         return None
     gone = tuple(sorted(taken(best.membership.all - set(nodes))))
-    return Lost(best.group, best, tuple(sorted(present)), gone, max(state.term for state in replicas))
+    return LostGroup(best.group, best, tuple(sorted(present)), gone, max(state.term for state in replicas))
 
 
-def _completeness(one: Held) -> tuple[int, int, bool, int]:
+def _completeness(one: SurvivingReplica) -> tuple[int, int, bool, int]:
     """Sort key: last term, then last index, as in ``raft.forcing``. Between equal logs, a replica that votes comes
     first, because it can lead at once; then the lowest node number."""
     return one.last_term, one.last_index, one.votes, -one.replica.node
@@ -150,7 +152,7 @@ def _is_majority(membership: Membership, there: Collection[ReplicaId]) -> bool:
     return all(len(voters & set(there)) >= majority(len(voters)) for voters in halves(membership))
 
 
-def _digest(cluster_id: str, given_up: Sequence[ReplicaId], lost: Sequence[Lost]) -> str:
+def _digest(cluster_id: str, given_up: Sequence[ReplicaId], lost: Sequence[LostGroup]) -> str:
     """Two plans have the same digest if they agree in everything that an operator reads before agreeing to one."""
     known = [
         (group.group, group.best.replica, group.best.last_term, group.best.last_index, group.left, group.gone)
@@ -176,11 +178,11 @@ Address = tuple[str, int]
 
 
 @frozen
-class Survey:
+class ReplicaSurvey:
     """What the remaining nodes have answered."""
 
     there: tuple[ReplicaId, ...]
-    held: tuple[Held, ...]
+    held: tuple[SurvivingReplica, ...]
     heard: Mapping[ReplicaId, NodeId]
     """Disks that a remaining node hears, each with the number of a node that hears it."""
     replaced: frozenset[NodeId]
@@ -193,7 +195,7 @@ class Recovery:
     def __init__(
         self,
         controller: Controller,
-        host: LocalPartitions,
+        local_partitions: LocalPartitions,
         forward: Forward,
         identify: Identify,
         addresses: Callable[[], Mapping[NodeId, Address]],
@@ -205,7 +207,7 @@ class Recovery:
         self.trouble = ""
         """Not empty if the other nodes have given up this node's disk: its replicas then take no further part."""
         self._controller = controller
-        self._host = host
+        self._local_partitions = local_partitions
         self._forward = forward
         self._identify = identify
         self._addresses = addresses
@@ -217,11 +219,11 @@ class Recovery:
 
     @property
     def _me(self) -> ReplicaId:
-        return self._host.replicas.me
+        return self._local_partitions.replicas.me
 
     # -- planning ----------------------------------------------------------------------------------------------------
 
-    async def plan(self) -> tuple[Plan, Survey]:
+    async def plan(self) -> tuple[QuorumRecoveryPlan, ReplicaSurvey]:
         """Return what a recovery would do now. Raises PreconditionFailed while a disk to be given up is alive."""
         if self.trouble:
             raise PreconditionFailed(self.trouble)
@@ -231,7 +233,7 @@ class Recovery:
             survey.there,
             survey.held,
             {partition.group: partition.replicas_after for _, partition in self._controller.image.partitions()},
-            {group: notice.term for group, notice in self._host.replicas.leaders.items()},
+            {group: notice.term for group, notice in self._local_partitions.replicas.leaders.items()},
         )
         for disk in plan.given_up:
             if disk in survey.heard and disk.node not in survey.replaced:
@@ -241,7 +243,7 @@ class Recovery:
                 )
         return plan, survey
 
-    async def _survey(self) -> Survey:
+    async def _survey(self) -> ReplicaSurvey:
         addresses = {node: at for node, at in sorted(self._addresses().items()) if node != self._me.node}
         request = question(self._controller.cluster_name, self._me)
         answers = await ask_all(addresses, self._identify, request, IDENTIFY_WITHIN_S)
@@ -255,14 +257,14 @@ class Recovery:
                 elif not answer.cluster_id:
                     replaced.add(node)
         surveyed = await asyncio.gather(*(self._held_by(replica) for replica in there))
-        return Survey(
+        return ReplicaSurvey(
             tuple(sorted(there)),
             tuple(replica for replicas, _ in surveyed for replica in replicas),
             {disk: node.node for node, (_, heard) in zip(there, surveyed, strict=True) for disk in heard},
             frozenset(replaced),
         )
 
-    async def _held_by(self, disk: ReplicaId) -> tuple[list[Held], list[ReplicaId]]:
+    async def _held_by(self, disk: ReplicaId) -> tuple[list[SurvivingReplica], list[ReplicaId]]:
         try:
             answer = await self._ask(disk.node, SURVEY, b"")
         except Unimplemented:
@@ -277,7 +279,7 @@ class Recovery:
 
     # -- carrying out ------------------------------------------------------------------------------------------------
 
-    async def carry_out(self, plan_id: str) -> tuple[Plan, Survey]:
+    async def carry_out(self, plan_id: str) -> tuple[QuorumRecoveryPlan, ReplicaSurvey]:
         """Carry out the plan with this id. Raises PreconditionFailed if a plan made now would be another."""
         async with self._driving:
             plan, survey = await self.plan()
@@ -294,7 +296,7 @@ class Recovery:
             await self._go_on([group for group in plan.groups if group.group != CONTROLLER_GROUP])
             return plan, survey
 
-    async def _go_on(self, groups: Collection[Lost]) -> None:
+    async def _go_on(self, groups: Collection[LostGroup]) -> None:
         """Take the two steps one after the other, each in all of these groups at once."""
         terms = {group.group: next_era(group.newest_term, group.best.replica) for group in groups}
         standing_back: dict[NodeId, list[peer_pb2.GroupTerm]] = {}
@@ -315,7 +317,7 @@ class Recovery:
             requests = {node: kind(groups=asked).SerializeToString() for node, asked in sorted(steps.items())}
             await asyncio.gather(*(self._ask(node, method, request) for node, request in requests.items()))
 
-    async def _give_up(self, plan: Plan, metadata: Collection[Lost]) -> None:
+    async def _give_up(self, plan: QuorumRecoveryPlan, metadata: Collection[LostGroup]) -> None:
         request = peer_pb2.GiveUpRequest(
             disks=to_fields(plan.given_up),
             groups=[
@@ -340,7 +342,7 @@ class Recovery:
     async def handle(self, method: str, request: bytes, timeout_ms: int) -> bytes:
         """Answer a request of another node. Raises RaftmqError."""
         try:
-            replicas, now = self._host.replicas, self._clock.tick()
+            replicas, now = self._local_partitions.replicas, self._clock.tick()
             if method == SURVEY:
                 known = [held(group) for group in replicas.groups.values()]
                 heartbeats = replicas.heartbeats
@@ -377,7 +379,7 @@ class Recovery:
         it."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 2000):
-                while any(self._host.replicas.group(group) is None for group in groups):
+                while any(self._local_partitions.replicas.group(group) is None for group in groups):
                     await self._controller.change()
 
     async def _durably(self, step: Callable[[Callable[[], None]], None], timeout_ms: int) -> None:
@@ -423,5 +425,5 @@ class Recovery:
             f"it can come back: 'raftmq cluster repair-node {disk.node}'"
         )
         _log.error("this disk was given up: no replica here takes part any more", disk=str(disk))
-        for group in self._host.replicas.groups.values():
+        for group in self._local_partitions.replicas.groups.values():
             group.halt("this disk was given up")

@@ -24,27 +24,27 @@ HELD_BYTES_MAX = 64 * 1024 * 1024
 class MetadataTruncation:
     """Proposes truncations of the metadata log while this node leads the controller."""
 
-    def __init__(self, host: LocalPartitions) -> None:
+    def __init__(self, local_partitions: LocalPartitions) -> None:
         self.log_bytes_max = LOG_BYTES_MAX
         """The log is truncated once this many bytes can be removed. This must be more than the size of the command."""
         self.held_bytes_max = HELD_BYTES_MAX
         """Maximum number of bytes to keep for a reachable node that is behind."""
-        self._host = host
+        self._local_partitions = local_partitions
         self._is_in_flight = False
 
     def propose_if_due(self, now: Tick) -> None:
         """Must be called regularly on the leader. Raises NotLeader or Overloaded if the proposal is refused."""
-        replicas = self._host.replicas
-        group = replicas.group(CONTROLLER_GROUP)
-        if self._is_in_flight or group is None or group.extents.size < self.log_bytes_max:
+        replicas = self._local_partitions.replicas
+        replica = replicas.group(CONTROLLER_GROUP)
+        if self._is_in_flight or replica is None or replica.extents.size < self.log_bytes_max:
             return
-        assert isinstance(group.machine, MetadataMachine)
-        if not group.can_serve() or not group.machine.has_snapshots:
+        assert isinstance(replica.machine, MetadataMachine)
+        if not replica.can_serve() or not replica.machine.has_snapshots:
             return
-        start, size = replicas.maintenance.removable(group, now, self.held_bytes_max)
-        if size >= self.log_bytes_max and start > group.machine.raft_start:
+        start, size = replicas.maintenance.removable(replica, now, self.held_bytes_max)
+        if size >= self.log_bytes_max and start > replica.machine.raft_start:
             proposal = Proposal(events.VERSION, 0, events.encode_truncation(start))
-            self._host.begin_command(CONTROLLER_GROUP, proposal, self._ended)
+            self._local_partitions.begin_command(CONTROLLER_GROUP, proposal, self._ended)
             self._is_in_flight = True
 
     def _ended(self, _answer: object) -> None:

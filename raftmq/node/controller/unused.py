@@ -79,9 +79,11 @@ class Readers:
 class UnusedTopics:
     """Both ends: ``handle`` answers what ``run`` asks. ``follow`` and ``progressed`` must be told of all changes."""
 
-    def __init__(self, controller: Controller, host: LocalPartitions, forward: Forward, readers: Readers) -> None:
+    def __init__(
+        self, controller: Controller, local_partitions: LocalPartitions, forward: Forward, readers: Readers
+    ) -> None:
         self._controller = controller
-        self._host = host
+        self._local_partitions = local_partitions
         self._forward = forward
         self._readers = readers
         self._partitions: dict[GroupId, str] = {}
@@ -89,7 +91,7 @@ class UnusedTopics:
         self._leaders: dict[GroupId, tuple[NodeId, Term] | None] = {}
         """Of these partitions, and of the controller, when they were last looked at."""
         self._leased: set[GroupId] = set()
-        self._anew_ms = 0
+        self._reset_ms = 0
         """When the controller last had another leader."""
         self._not_before_ms: dict[str, int] = {}
         """What the answers of other nodes have shown."""
@@ -114,35 +116,35 @@ class UnusedTopics:
                 self._leased.update(filter(self._has_leases, (partition.group for partition in new.partitions)))
                 self._news.set()
 
-    def progressed(self, group: Replica) -> None:
+    def progressed(self, replica: Replica) -> None:
         """A replica on this node has applied something, or has another leader."""
-        if group.id == CONTROLLER_GROUP:
-            if self._has_new_leader(group.id):
-                self._anew_ms = _now_ms()
+        if replica.id == CONTROLLER_GROUP:
+            if self._has_new_leader(replica.id):
+                self._reset_ms = _now_ms()
                 self._news.set()
-        elif group.id in self._partitions:
-            if self._has_new_leader(group.id) or group.id in self._leased:
-                self._readers.used(self._partitions[group.id])
-            (self._leased.add if self._has_leases(group.id) else self._leased.discard)(group.id)
+        elif replica.id in self._partitions:
+            if self._has_new_leader(replica.id) or replica.id in self._leased:
+                self._readers.used(self._partitions[replica.id])
+            (self._leased.add if self._has_leases(replica.id) else self._leased.discard)(replica.id)
 
     def _has_new_leader(self, group_id: GroupId) -> bool:
-        before, self._leaders[group_id] = self._leaders.get(group_id), self._host.leader_of(group_id)
+        before, self._leaders[group_id] = self._leaders.get(group_id), self._local_partitions.leader_of(group_id)
         return before != self._leaders[group_id]
 
     def _has_leases(self, group_id: GroupId) -> bool:
-        group = self._host.replicas.group(group_id)
-        if group is None or not isinstance(group.machine, PartitionMachine):
+        replica = self._local_partitions.replicas.group(group_id)
+        if replica is None or not isinstance(replica.machine, PartitionMachine):
             return False
-        return any(queue.leases.outstanding for queue in group.machine.queues.groups.values())
+        return any(queue.leases.outstanding for queue in replica.machine.queues.groups.values())
 
     def _unused_for(self, topic: TopicRecord | None) -> int:
         """For how many milliseconds this node knows of no use of `topic`."""
         if topic is None or topic.name not in self._readers.last_ms or topic.name in self._readers.present:
             return 0
         groups = [partition.group for partition in topic.partitions]
-        if any(group in self._leased or self._host.leader_of(group) is None for group in groups):
+        if any(group in self._leased or self._local_partitions.leader_of(group) is None for group in groups):
             return 0
-        return _now_ms() - max(self._readers.last_ms[topic.name], self._anew_ms)
+        return _now_ms() - max(self._readers.last_ms[topic.name], self._reset_ms)
 
     def handle(self, request: bytes) -> bytes:
         """Answer the controller's leader. Raises InvalidArgument."""
@@ -157,7 +159,7 @@ class UnusedTopics:
         """Until cancelled."""
         while True:
             self._news.clear()
-            due = self._due() if self._host.leads(CONTROLLER_GROUP) else []
+            due = self._due() if self._local_partitions.leads(CONTROLLER_GROUP) else []
             over = [topic for at_ms, topic in due if at_ms <= _now_ms()][:AT_ONCE]
             if over:
                 try:
@@ -175,7 +177,7 @@ class UnusedTopics:
         """The topics that have the setting, and when the time of each can be over at the earliest."""
         topics = self._controller.image.topics
         return [
-            (max(max(last_ms, self._anew_ms) + _span_ms(topic), self._not_before_ms.get(name, 0)), topic)
+            (max(max(last_ms, self._reset_ms) + _span_ms(topic), self._not_before_ms.get(name, 0)), topic)
             for name, last_ms in self._readers.last_ms.items()
             if (topic := topics.get(name)) is not None and topic.settings.unused_ms
         ]
@@ -186,12 +188,12 @@ class UnusedTopics:
         request = _packed([topic.topic_id for topic in topics])
         there = [node.id.node for node in nodes if not node.fenced]
         answers = await asyncio.gather(*(self._ask(node, request) for node in there))
-        away_ms = [self._controller.node_silence_ms(node.id.node) for node in nodes if node.fenced]
+        down_ms = [self._controller.node_silence_ms(node.id.node) for node in nodes if node.fenced]
         unused: list[TopicRecord] = []
         for topic, *for_ms in zip(topics, *answers, strict=True):
-            leaders = (self._host.leader_of(partition.group) for partition in topic.partitions)
+            leaders = (self._local_partitions.leader_of(partition.group) for partition in topic.partitions)
             is_led = all(leader is not None and leader[0] in there for leader in leaders)
-            left_ms = _span_ms(topic) - (min(for_ms + away_ms) if is_led else 0)
+            left_ms = _span_ms(topic) - (min(for_ms + down_ms) if is_led else 0)
             if left_ms <= 0:
                 unused.append(topic)
             elif topic.name in self._readers.last_ms:

@@ -80,16 +80,16 @@ class Coordinator:
 
     def __init__(
         self,
-        host: LocalPartitions,
+        local_partitions: LocalPartitions,
         image: Callable[[], MetadataImage],
         is_current: Callable[[], bool],
         clock: Clock,
         offsets_retention_ms: int = 0,
     ) -> None:
-        self.proposals = Proposals[Change, list[RaftmqError | None] | None](host, clock, _encode)
+        self.proposals = Proposals[Change, list[RaftmqError | None] | None](local_partitions, clock, _encode)
         self.grace_ms = GRACE_MS
         """What members are given beyond their sessions by a coordinator that has only just been elected."""
-        self._host = host
+        self._local_partitions = local_partitions
         self._image = image
         self._is_current = is_current
         self._clock = clock
@@ -114,7 +114,7 @@ class Coordinator:
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> GroupsMachine:
         """The same, with everything that was answered before the call, by whatever node."""
-        await self._host.barrier(at, timeout_ms)
+        await self._local_partitions.barrier(at, timeout_ms)
         return self.machine(at)
 
     def group(self, at: GroupId, name: str) -> ConsumerGroup:
@@ -282,7 +282,7 @@ class Coordinator:
                 await next_turn(INTERVAL_S)
                 self.look()
                 if not (self._sessions or self._changes or self._tending):
-                    await self._host.until_coordinating(GroupsMachine)
+                    await self._local_partitions.until_coordinating(GroupsMachine)
         finally:
             for task in self._tending.values():
                 task.cancel()
@@ -331,8 +331,8 @@ class Coordinator:
                 raise answer
 
     def _led(self) -> list[GroupId]:
-        led = self._host.replicas.coordinated.items()
-        return sorted(at for at, group in led if isinstance(group.machine, GroupsMachine) and group.can_serve())
+        led = self._local_partitions.replicas.coordinated.items()
+        return sorted(at for at, replica in led if isinstance(replica.machine, GroupsMachine) and replica.can_serve())
 
     def _session(self, at: GroupId) -> Sessions:
         """The sessions of this term. After another node has coordinated, they begin anew."""

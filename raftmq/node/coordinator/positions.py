@@ -70,14 +70,19 @@ class GroupPositions:
     """Both ends: ``handle`` answers what ``look`` asks. ``run`` until cancelled."""
 
     def __init__(
-        self, coordinator: Coordinator, host: LocalPartitions, forward: Forward, metadata: Metadata, clock: Clock
+        self,
+        coordinator: Coordinator,
+        local_partitions: LocalPartitions,
+        forward: Forward,
+        metadata: Metadata,
+        clock: Clock,
     ) -> None:
         self._coordinator = coordinator
-        self._host = host
+        self._local_partitions = local_partitions
         self._forward = forward
         self._metadata = metadata
         self._clock = clock
-        self._consumed = host.replicas.maintenance.consumed_positions
+        self._consumed = local_partitions.replicas.maintenance.consumed_positions
         self._answers: dict[GroupId, _Answer] = {}
         self._wanted_of: tuple[MetadataImage | None, dict[TopicPartition, GroupId]] = None, {}
         self._consumed.update({}, clock.tick(), {})  # from here on there may be groups that this node has not heard of
@@ -145,15 +150,16 @@ class GroupPositions:
             for topic in image.topics.values()
             if topic.settings.depth or topic.topic_id in kept
             for partition in topic.partitions
-            if self._host.replicas.me in partition.replicas or self._host.replicas.me in partition.replicas_after
+            if self._local_partitions.replicas.me in partition.replicas
+            or self._local_partitions.replicas.me in partition.replicas_after
         }
 
     async def _ask(self, at: GroupId, topic_ids: Sequence[int]) -> dict[TopicPartition, Consumers]:
-        leader = self._host.leader_of(at)
+        leader = self._local_partitions.leader_of(at)
         if leader is None:
             raise NoLeader(f"no leader of group {at} is known")
         request = groups_pb2.ReadPositionsRequest(coordinator=at, topic_ids=topic_ids).SerializeToString()
-        if leader[0] == self._host.replicas.me.node:
+        if leader[0] == self._local_partitions.replicas.me.node:
             answer = await self.handle(request, ASK_WITHIN_MS)
         else:
             answer = await self._forward(leader[0], READ_POSITIONS, request, ASK_WITHIN_MS)
@@ -170,8 +176,8 @@ class GroupPositions:
         except DecodeError:
             raise InvalidArgument(f"the bytes are no request of {READ_POSITIONS}") from None
         at = GroupId(asked.coordinator)
-        group = self._host.replicas.group(at)
-        if group is None or not isinstance(group.machine, GroupsMachine):
+        replica = self._local_partitions.replicas.group(at)
+        if replica is None or not isinstance(replica.machine, GroupsMachine):
             raise NotLeader(f"this node does not coordinate group {at}")
         machine = await self._coordinator.confirmed(at, timeout_ms)
         self._coordinator.expect_followed(at, asked.topic_ids)

@@ -26,7 +26,7 @@ Encode = Callable[[Sequence[tuple[str, ChangeT]]], tuple[int, bytes]]
 
 
 @dataclass(slots=True)
-class _Waiting(Generic[ChangeT, ResultT]):
+class _PendingProposal(Generic[ChangeT, ResultT]):
     name: str
     change: ChangeT
     size: int
@@ -36,11 +36,11 @@ class _Waiting(Generic[ChangeT, ResultT]):
 class Proposals(Generic[ChangeT, ResultT]):
     """``change`` for those who wait for its result."""
 
-    def __init__(self, host: LocalPartitions, clock: Clock, encode: Encode[ChangeT]) -> None:
-        self._host = host
+    def __init__(self, local_partitions: LocalPartitions, clock: Clock, encode: Encode[ChangeT]) -> None:
+        self._local_partitions = local_partitions
         self._clock = clock
         self._encode = encode
-        self._waiting: dict[GroupId, list[_Waiting[ChangeT, ResultT]]] = {}
+        self._waiting: dict[GroupId, list[_PendingProposal[ChangeT, ResultT]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.entries = 0
         """Proposed so far, and the changes in them."""
@@ -48,7 +48,7 @@ class Proposals(Generic[ChangeT, ResultT]):
 
     def led(self, at: GroupId) -> Replica:
         """Raises NotLeader, or NoLeader while the new leader has not applied its first entry."""
-        group = self._host.replicas.group(at)
+        group = self._local_partitions.replicas.group(at)
         if group is None or not group.is_leader:
             raise NotLeader("this node does not coordinate the group")
         if not group.can_serve():
@@ -64,7 +64,7 @@ class Proposals(Generic[ChangeT, ResultT]):
         self.led(at)
         loop = asyncio.get_running_loop()
         size = len(self._encode([(name, change)])[1])
-        waiting = _Waiting[ChangeT, ResultT](name, change, size, loop.create_future())
+        waiting = _PendingProposal[ChangeT, ResultT](name, change, size, loop.create_future())
         queue = self._waiting.setdefault(at, [])
         if not queue:
             loop.call_soon(self._propose, at)
@@ -80,7 +80,7 @@ class Proposals(Generic[ChangeT, ResultT]):
 
     def _propose(self, at: GroupId) -> None:
         """In the order in which they came: tasks begin in the order in which they are made, and propose at once."""
-        part: list[_Waiting[ChangeT, ResultT]] = []
+        part: list[_PendingProposal[ChangeT, ResultT]] = []
         size = 0
         for waiting in self._waiting.pop(at):
             if part and size + waiting.size > ENTRY_BYTES_MAX:
@@ -90,19 +90,21 @@ class Proposals(Generic[ChangeT, ResultT]):
             size += waiting.size
         self._start(at, part)
 
-    def _start(self, at: GroupId, part: list[_Waiting[ChangeT, ResultT]]) -> None:
+    def _start(self, at: GroupId, part: list[_PendingProposal[ChangeT, ResultT]]) -> None:
         task = asyncio.create_task(self._commit(at, part), name=f"changes-{at}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _commit(self, at: GroupId, part: list[_Waiting[ChangeT, ResultT]]) -> None:
+    async def _commit(self, at: GroupId, part: list[_PendingProposal[ChangeT, ResultT]]) -> None:
         try:
             group = self.led(at)
             stamp = group.stamp(self._clock.tick(), self._clock.wall_ms())
             version, body = self._encode([(waiting.name, waiting.change) for waiting in part])
             self.entries += 1
             self.changes += len(part)
-            answer = await self._host.command(at, Proposal(version, 0, body, stamp=stamp), COMMAND_TIMEOUT_MS)
+            answer = await self._local_partitions.command(
+                at, Proposal(version, 0, body, stamp=stamp), COMMAND_TIMEOUT_MS
+            )
         except RaftmqError as error:
             for waiting in part:
                 if not waiting.answer.done():

@@ -83,12 +83,12 @@ class Sessions:
                 session.revoking_since = None
             elif session.revoking_since is None:
                 session.revoking_since = now
-            patience_ms = group.members[member_id].rebalance_timeout_ms
+            wait_timeout_ms = group.members[member_id].rebalance_timeout_ms
             ends.append(session.deadline)
             if session.revoking_since is not None:
-                ends.append(session.revoking_since + patience_ms)
+                ends.append(session.revoking_since + wait_timeout_ms)
                 if ends[-1] <= now:
-                    expiring.setdefault(key, f"did not give up partitions for {patience_ms} ms")
+                    expiring.setdefault(key, f"did not give up partitions for {wait_timeout_ms} ms")
             if session.deadline <= now:
                 expiring.setdefault(key, f"not heard for {now - session.heard} ms")
                 found.append((name, member_id, expiring[key]))

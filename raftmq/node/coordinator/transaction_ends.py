@@ -46,8 +46,10 @@ not know of it, or of its topic."""
 class TransactionEnds:
     """`groups` coordinates consumer groups on this node."""
 
-    def __init__(self, host: LocalPartitions, groups: Coordinator, forward: Forward, metadata: Metadata) -> None:
-        self._host = host
+    def __init__(
+        self, local_partitions: LocalPartitions, groups: Coordinator, forward: Forward, metadata: Metadata
+    ) -> None:
+        self._local_partitions = local_partitions
         self._groups = groups
         self._forward = forward
         self._metadata = metadata
@@ -88,7 +90,7 @@ class TransactionEnds:
             return "this node has yet to hear of it"
         if at is None:
             return ""
-        leader = self._host.leader_of(at)
+        leader = self._local_partitions.leader_of(at)
         if leader is None:
             return "no leader is known"
         message.raft_group = at
@@ -115,7 +117,7 @@ class TransactionEnds:
 
     async def _send(self, node: NodeId, message: transactions_pb2.TransactionEnd) -> str:
         """Empty: done; else why not."""
-        if node == self._host.replicas.me.node:
+        if node == self._local_partitions.replicas.me.node:
             return await self._end(message, WITHIN_MS)
         answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         waiting = self._waiting.setdefault(node, [])
@@ -163,13 +165,13 @@ class TransactionEnds:
             message.is_new_epoch, message.number,
         )  # fmt: skip
         try:
-            group = self._host.replicas.group(at)
-            if group is None:
+            replica = self._local_partitions.replicas.group(at)
+            if replica is None:
                 raise NotLeader("this node does not lead the partition")
-            if isinstance(group.machine, GroupsMachine):
+            if isinstance(replica.machine, GroupsMachine):
                 await self._groups.end_transaction(at, message.groups, end, timeout_ms)
             else:
-                await self._host.end_transaction(at, end, timeout_ms)
+                await self._local_partitions.end_transaction(at, end, timeout_ms)
         except RaftmqError as error:
             return error.reason
         return ""

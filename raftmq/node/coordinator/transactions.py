@@ -52,7 +52,7 @@ def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
 
 
 @dataclass(slots=True, eq=False)
-class _Telling:
+class _EndNotification:
     """The parts of a transaction are being told its end."""
 
     end: End
@@ -66,14 +66,14 @@ class TransactionCoordinator:
 
     Every call raises NotLeader, NoLeader, and DeadlineExceeded or LeadershipLost whose outcome is not known."""
 
-    def __init__(self, host: LocalPartitions, ends: TransactionEnds, new_id: NewId, clock: Clock) -> None:
+    def __init__(self, local_partitions: LocalPartitions, ends: TransactionEnds, new_id: NewId, clock: Clock) -> None:
         """`new_id`: without the mark of an owner."""
-        self._host = host
+        self._local_partitions = local_partitions
         self._ends = ends
         self._new_id = new_id
         self._clock = clock
-        self._proposals = Proposals[Change, Transaction | None](host, clock, _encode)
-        self._telling: dict[tuple[GroupId, str], _Telling] = {}
+        self._proposals = Proposals[Change, Transaction | None](local_partitions, clock, _encode)
+        self._telling: dict[tuple[GroupId, str], _EndNotification] = {}
         self._next_forget: dict[GroupId, Tick] = {}
         self._tending: dict[GroupId, asyncio.Task[None]] = {}
 
@@ -85,7 +85,7 @@ class TransactionCoordinator:
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> TransactionsMachine:
         """The same, with everything that was answered before the call, by whatever node."""
-        await self._host.barrier(at, timeout_ms)
+        await self._local_partitions.barrier(at, timeout_ms)
         return self.machine(at)
 
     def log_tick(self, at: GroupId) -> int:
@@ -212,16 +212,16 @@ class TransactionCoordinator:
         except TimeoutError:
             raise NotReady("the transaction before has yet to end everywhere", retry_after_ms=100) from None
 
-    def _tell(self, at: GroupId, name: str, known: Transaction) -> _Telling:
+    def _tell(self, at: GroupId, name: str, known: Transaction) -> _EndNotification:
         """Begin to tell the parts of `known`, unless that is being done."""
         assert known.ended is not None, "what is ending has an end"
         telling = self._telling.get((at, name))
         if telling is None or telling.end != known.ended:
-            telling = self._telling[at, name] = _Telling(known.ended)
+            telling = self._telling[at, name] = _EndNotification(known.ended)
             telling.task = asyncio.create_task(self._tell_all(at, name, known, telling), name=f"end-transaction-{at}")
         return telling
 
-    async def _tell_all(self, at: GroupId, name: str, known: Transaction, telling: _Telling) -> None:
+    async def _tell_all(self, at: GroupId, name: str, known: Transaction, telling: _EndNotification) -> None:
         last = telling.end
         try:
             await self._ends.tell(last, self._proposals.led(at).node.term, known.partitions, known.groups)
@@ -240,8 +240,8 @@ class TransactionCoordinator:
     def open_ms(self) -> list[int]:
         """For how long each transaction is open whose Raft group this node leads."""
         found: list[int] = []
-        for at, group in self._host.replicas.coordinated.items():
-            machine = group.machine
+        for at, replica in self._local_partitions.replicas.coordinated.items():
+            machine = replica.machine
             if isinstance(machine, TransactionsMachine) and machine.unsettled:
                 unsettled, log_tick = map(machine.transactions.__getitem__, machine.unsettled), self.log_tick(at)
                 found += [log_tick - known.started_tick for known in unsettled if known.state is State.OPEN]
@@ -255,7 +255,7 @@ class TransactionCoordinator:
                 await next_turn(INTERVAL_S)
                 self.look()
                 if not self._tending:
-                    await self._host.until_coordinating(TransactionsMachine)
+                    await self._local_partitions.until_coordinating(TransactionsMachine)
         finally:
             for task in (*self._tending.values(), *(telling.task for telling in self._telling.values())):
                 if task is not None:
@@ -269,9 +269,9 @@ class TransactionCoordinator:
             if task.done():
                 del self._tending[at]
                 task.result()
-        for at, group in sorted(self._host.replicas.coordinated.items()):
-            machine = group.machine
-            if not isinstance(machine, TransactionsMachine) or not group.can_serve() or at in self._tending:
+        for at, replica in sorted(self._local_partitions.replicas.coordinated.items()):
+            machine = replica.machine
+            if not isinstance(machine, TransactionsMachine) or not replica.can_serve() or at in self._tending:
                 continue
             if due := self._due(at, machine):
                 self._tending[at] = asyncio.create_task(self._tend(at, due), name=f"tend-transactions-{at}")

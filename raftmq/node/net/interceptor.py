@@ -103,13 +103,13 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         self._arrivals = Arrivals(limits.message_bytes, limits.arrival_s, budget)
         self._counts = counts
         self._limits = limits
-        self._under_way = 0
+        self._in_flight = 0
         self._wrapped: dict[str, tuple[Handler, Handler]] = {}
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """Calls that have begun and not ended."""
-        return self._under_way
+        return self._in_flight
 
     async def intercept_service(
         self,
@@ -151,15 +151,15 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         """`behaviour` while there are not too many calls already, whose errors end the call with a status."""
 
         async def admitted(request: Any, context: Context) -> Any:
-            if self._under_way >= self._limits.calls:
+            if self._in_flight >= self._limits.calls:
                 raise Overloaded(
                     f"{self._limits.calls} calls are under way on this node already", retry_after_ms=RETRY_AFTER_MS
                 )
-            self._under_way += 1
+            self._in_flight += 1
             try:
                 return await behaviour(request, context)
             finally:
-                self._under_way -= 1
+                self._in_flight -= 1
 
         return guarded(method, admitted, self._counts)
 
@@ -229,13 +229,15 @@ def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
             # It has left in the middle of an answer: a cancellation that gRPC has yet to tell of.
             raise asyncio.CancelledError from None
         except Exception as error:  # noqa: BLE001  the edge of the process
-            refusal = status_of(method, error, counts)
+            rejection = status_of(method, error, counts)
         else:
             counts.add(method, "OK")
             return response
         del request
         try:
-            await context.abort(grpc.StatusCode[refusal.code], refusal.message, trailing_metadata=refusal.trailers)
+            await context.abort(
+                grpc.StatusCode[rejection.code], rejection.message, trailing_metadata=rejection.trailers
+            )
         except _GONE:
             raise asyncio.CancelledError from None  # the client is gone
 
@@ -246,9 +248,9 @@ def status_of(method: str, error: Exception, counts: CallCounts) -> grpc_status.
     """What a call that has raised `error` ends with. It is counted."""
     public = public_error(method, error)
     counts.add(method, public.reason)
-    refusal = grpc_status.encode(public)
+    rejection = grpc_status.encode(public)
     forget_frames(error)
-    return refusal
+    return rejection
 
 
 def told(method: str, error: Exception) -> types_pb2.Error:

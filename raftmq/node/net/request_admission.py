@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _EOF = cast(Any, aio).EOF
 """What reading gives where the client has closed its side; the stubs do not know it."""
-PATIENCE_S = 0.25
+GRACE_PERIOD_S = 0.25
 """How long a request may take to arrive while others wait for their turn."""
 COPIES = 4
 """What a request takes while it arrives, in its sizes: gRPC's slices, the bytes, the message."""
@@ -66,8 +66,8 @@ class Arrivals:
         except TimeoutError:
             if not arrival.expired():
                 raise
-            if turn is not None and turn.refusal is not None:
-                raise turn.refusal from None
+            if turn is not None and turn.rejection is not None:
+                raise turn.rejection from None
             raise DeadlineExceeded(
                 f"the request has not arrived within {self._within_s:g} s", outcome=Outcome.NOT_APPLIED
             ) from None
@@ -86,24 +86,24 @@ class _Turn:
     """That of one request, until it gives it up or ends."""
 
     def __init__(self, turns: asyncio.Semaphore, budget: Budget, size: int, arrival: asyncio.Timeout) -> None:
-        self.refusal: MemoryPressure | None = None
+        self.rejection: MemoryPressure | None = None
         self._turns = turns
         self._budget = budget
         self._size = size
         self._arrival = arrival
         self._counts = False
-        self._timer = asyncio.get_running_loop().call_later(PATIENCE_S, self._give_up)
+        self._timer = asyncio.get_running_loop().call_later(GRACE_PERIOD_S, self._give_up)
 
     def _give_up(self) -> None:
         loop = asyncio.get_running_loop()
         if not self._turns.locked():  # nobody waits for it
-            self._timer = loop.call_later(PATIENCE_S, self._give_up)
+            self._timer = loop.call_later(GRACE_PERIOD_S, self._give_up)
             return
         try:
             # Half of the room is left to calls whose requests are there.
             self._budget.check(self._size + self._budget.allowed // 2)
         except MemoryPressure as error:
-            self.refusal = error
+            self.rejection = error
             self._arrival.reschedule(loop.time())
             return
         self._budget.take(self._size)

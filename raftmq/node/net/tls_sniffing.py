@@ -104,7 +104,7 @@ class SharedPort:
 
     async def _connect(self, arrival: _Arrival, first: bytes, port: int) -> None:
         try:
-            await asyncio.get_running_loop().create_connection(lambda: _Onward(arrival, first), _LOOPBACK, port)
+            await asyncio.get_running_loop().create_connection(lambda: _Upstream(arrival, first), _LOOPBACK, port)
         except OSError:  # the node stops
             arrival.transport.abort()
 
@@ -166,7 +166,7 @@ class _Arrival(_Side):
         super().connection_lost(error)
 
 
-class _Onward(_Side):
+class _Upstream(_Side):
     """The connection that carries an arrival on to one of the servers, beginning with the bytes that came `first`."""
 
     def __init__(self, arrival: _Arrival, first: bytes) -> None:

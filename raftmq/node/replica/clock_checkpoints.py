@@ -33,14 +33,14 @@ def tick_draft(stamp: tuple[int, int]) -> Proposal:
     return Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand()), stamp=stamp)
 
 
-def is_checkpoint_due(group: Replica, log_tick: int, *, hands_over: bool) -> bool:
-    """Return whether the leader of `group` should append a clock checkpoint at `log_tick`."""
-    machine = group.machine
-    since = machine.log_tick if hands_over else group.checkpoints_from
+def is_checkpoint_due(replica: Replica, log_tick: int, *, hands_over: bool) -> bool:
+    """Return whether the leader of `replica` should append a clock checkpoint at `log_tick`."""
+    machine = replica.machine
+    since = machine.log_tick if hands_over else replica.checkpoints_from
     return (
         since is not None
         and log_tick - machine.log_tick >= max(UNRECORDED_MIN_MS, machine.log_tick - since)
-        and machine.applied_index == group.node.last_index
+        and machine.applied_index == replica.node.last_index
         and _has_timers(machine)
     )
 

@@ -48,7 +48,7 @@ SLOW_SYNC_S = 0.5
 """Sound disks take milliseconds. A replica that is behind for longer than `replica_lag_max_ms` is not in sync."""
 SYNCS_JUDGED, SYNCS_JUDGED_S = 3, 120.0
 """A disk is judged by so many syncs, all of them within so many seconds."""
-STALL_PATIENCE_S = 2.0
+STALL_TIMEOUT_S = 2.0
 """How long a stopping driver waits for a stall to end. No answer has left that depends on the writes that wait."""
 IDLE_SETTLE_S = 0.05
 GATHER_S = 0.005
@@ -352,7 +352,7 @@ class Driver:
                 if not warned and waited > STALL_WARN_S:
                     warned = True
                     _log.warning("storage is stalled; writes wait", seconds=round(waited, 1), reason=str(stall))
-                if self._stopped and waited > STALL_PATIENCE_S:
+                if self._stopped and waited > STALL_TIMEOUT_S:
                     raise StorageExhausted(f"this node stops, and what waits cannot be written: {stall}") from stall
                 time.sleep(min(stall.pause_s, STALL_PAUSE_MAX_S))
         self.stats.stalled = ""

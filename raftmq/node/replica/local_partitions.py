@@ -78,7 +78,7 @@ class LocalPartitions(PartitionReader):
         replicas, began = self.replicas, asyncio.Event()
         replicas.on_coordinating.append(began.set)
         try:
-            while not any(isinstance(group.machine, kind) for group in replicas.coordinated.values()):
+            while not any(isinstance(replica.machine, kind) for replica in replicas.coordinated.values()):
                 began.clear()
                 await began.wait()
         finally:
@@ -252,12 +252,12 @@ class LocalPartitions(PartitionReader):
     async def _with_room(self, group_id: GroupId, propose: Propose, until: Tick, in_turn: InTurn) -> None:
         """Propose as soon as there is room, in order of arrival. Raises QueueFull where there is none by `until`."""
         queue = self._room_queues.setdefault(group_id, asyncio.Lock())
-        last_refusal = self.backpressure.last_refusal
+        last_rejection = self.backpressure.last_rejection
         try:
             async with asyncio.timeout(max(0, until - self._clock.tick()) / 1000):
                 await queue.acquire()
         except TimeoutError:
-            first = last_refusal.get(group_id)
+            first = last_rejection.get(group_id)
             late = "others wait for room in the partition, and there was none in time"
             metadata = {} if first is None else first.metadata
             raise QueueFull(late, retry_after_ms=RETRY_AFTER_MS, metadata=metadata) from None
@@ -266,7 +266,7 @@ class LocalPartitions(PartitionReader):
                 try:
                     return await in_turn(propose)
                 except QueueFull as full:
-                    last_refusal[group_id] = full
+                    last_rejection[group_id] = full
                     remaining = until - self._clock.tick()
                     if remaining <= 0 or full.metadata["overflow"] != Overflow.BLOCK.name:
                         raise
@@ -329,7 +329,7 @@ class LocalPartitions(PartitionReader):
         bounds = await self.bounds(group_id, timeout_ms)
         if before > bounds.high_watermark:
             text = f"offset {before} is above the high watermark, {bounds.high_watermark}"
-            raise bounds.refusal(text, "before_offset")
+            raise bounds.rejection(text, "before_offset")
         while (bounds := self._bounds(self._led(group_id))).log_start_offset < before:
             now = self._clock.tick()
             if now >= deadline:
@@ -338,12 +338,12 @@ class LocalPartitions(PartitionReader):
             if trim is None:
                 await asyncio.sleep(ROOM_LOOK_MS / 1000)
                 continue
-            group = self._led(group_id)
-            await self.command(group_id, trim_draft(group.machine, trim, self._stamp(group)), deadline - now)
+            replica = self._led(group_id)
+            await self.command(group_id, trim_draft(replica.machine, trim, self._stamp(replica)), deadline - now)
         return bounds
 
-    def _stamp(self, group: Replica) -> tuple[int, int]:
-        return group.stamp(self._clock.tick(), self._clock.wall_ms())
+    def _stamp(self, replica: Replica) -> tuple[int, int]:
+        return replica.stamp(self._clock.tick(), self._clock.wall_ms())
 
     # -- leadership ------------------------------------------------------------------------------------------------
 
@@ -366,8 +366,8 @@ class LocalPartitions(PartitionReader):
         self.replicas.touch(group_id)
         try:
             group.node.transfer_leadership(target, self._clock.tick())
-        except raft.RaftRefusal as refusal:
-            raise PreconditionFailed(str(refusal), field="to_node_id") from None
+        except raft.RaftError as error:
+            raise PreconditionFailed(str(error), field="to_node_id") from None
         return target.node
 
     def led_groups(self) -> list[GroupId]:

@@ -327,9 +327,9 @@ class EntryCacheBudget:
         """What each group held when it was looked at last; the longest idle first."""
         self.total = 0
 
-    def used(self, group: Replica) -> None:
-        """`group` has had something to do."""
-        self._note(group)
+    def used(self, replica: Replica) -> None:
+        """`replica` has had something to do."""
+        self._note(replica)
         steps = min(self.STEPS, len(self._held))
         while self.total > self._limit and steps:
             oldest, _ = next(iter(self._held.values()))
@@ -350,10 +350,10 @@ class EntryCacheBudget:
         _, held = self._held.pop(group_id, (None, 0))
         self.total -= held
 
-    def _note(self, group: Replica) -> None:
-        self.forget(group.id)
-        if held := group.tail.bytes:
-            self._held[group.id] = group, held
+    def _note(self, replica: Replica) -> None:
+        self.forget(replica.id)
+        if held := replica.tail.bytes:
+            self._held[replica.id] = replica, held
             self.total += held
 
 

@@ -38,7 +38,7 @@ from raftmq.core.partition.commands import TrimCommand
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.message_ids import Window
 from raftmq.core.partition.queues.machine import Queues
-from raftmq.core.raft.errors import RaftRefusal
+from raftmq.core.raft.errors import RaftError
 from raftmq.core.transactions import commands as transaction_commands
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.errors import PreconditionFailed
@@ -198,13 +198,13 @@ class LogMaintenance:
         """What a partition is to keep at least; None: everything."""
         return self._retention.get(group_id)
 
-    def progressed(self, group: Replica) -> None:
+    def progressed(self, replica: Replica) -> None:
         """Its state machine may be ahead of what was written of it."""
-        machine = group.machine
-        if machine.applied_index != group.flushed:
-            self._unflushed.add(group.id)
+        machine = replica.machine
+        if machine.applied_index != replica.flushed:
+            self._unflushed.add(replica.id)
         if isinstance(machine, PartitionMachine) and machine.queues:
-            self.queued.add(group.id)
+            self.queued.add(replica.id)
 
     def has_no_queues(self, group_id: GroupId) -> None:
         """The partition has no queue groups, until an entry makes some."""
@@ -289,84 +289,84 @@ class LogMaintenance:
             or self.checkpoint_clock(group, now, wall_ms)
         ]
 
-    def checkpoint_clock(self, group: Replica, now: Tick, wall_ms: int, *, hands_over: bool = False) -> bool:
+    def checkpoint_clock(self, replica: Replica, now: Tick, wall_ms: int, *, hands_over: bool = False) -> bool:
         """Propose a clock checkpoint if one is due (``checkpoints``), and return whether it was proposed. Coordinators
         have no tick command, so theirs is a trim that removes nothing."""
-        if not group.can_serve():
+        if not replica.can_serve():
             return False
-        stamp = group.stamp(now, wall_ms)
-        if not is_checkpoint_due(group, stamp[0], hands_over=hands_over):
+        stamp = replica.stamp(now, wall_ms)
+        if not is_checkpoint_due(replica, stamp[0], hands_over=hands_over):
             return False
-        if isinstance(group.machine, PartitionMachine):
+        if isinstance(replica.machine, PartitionMachine):
             draft = tick_draft(stamp)
         else:
-            draft = trim_draft(group.machine, TrimCommand(Offset(0)), stamp)
+            draft = trim_draft(replica.machine, TrimCommand(Offset(0)), stamp)
         try:
-            group.propose_command(draft, lambda _: None)
-        except RaftRefusal:
+            replica.propose_command(draft, lambda _: None)
+        except RaftError:
             return False
         return True
 
-    def _compact(self, group: Replica, now: Tick, wall_ms: int) -> bool:
-        if group.id not in self.compactor.settings or not group.can_serve():
+    def _compact(self, replica: Replica, now: Tick, wall_ms: int) -> bool:
+        if replica.id not in self.compactor.settings or not replica.can_serve():
             return False
-        stamp = group.stamp(now, wall_ms)
-        return self.compactor.propose(group, stamp, self._needed_from(group, now), self._held_bytes_max)
+        stamp = replica.stamp(now, wall_ms)
+        return self.compactor.propose(replica, stamp, self._needed_from(replica, now), self._held_bytes_max)
 
-    def _propose(self, group: Replica, retention: Retention | None, now: Tick, wall_ms: int) -> bool:
-        if group.id in self._trimming or not group.can_serve():
+    def _propose(self, replica: Replica, retention: Retention | None, now: Tick, wall_ms: int) -> bool:
+        if replica.id in self._trimming or not replica.can_serve():
             return False
-        queues = group.machine.queues if isinstance(group.machine, PartitionMachine) else None
-        done_below = self.consumed_positions.done_below(group.id, now)
+        queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
+        done_below = self.consumed_positions.done_below(replica.id, now)
         if done_below is not None:
-            agreed = self.consumed_positions.agreed(group.id, group.node.term, done_below)
+            agreed = self.consumed_positions.agreed(replica.id, replica.node.term, done_below)
             retention = replace(
                 retention or Retention(),
-                done_below=max(agreed, group.machine.log_start_offset),
+                done_below=max(agreed, replica.machine.log_start_offset),
                 kept_from=agreed
                 if queues and queues.keeps_for_all()
-                else self.consumed_positions.kept_from(group.id, now),
+                else self.consumed_positions.kept_from(replica.id, now),
             )
         elif retention is not None and queues:
-            retention = replace(retention, kept_from=self.consumed_positions.kept_from(group.id, now))
+            retention = replace(retention, kept_from=self.consumed_positions.kept_from(replica.id, now))
         if retention is None:
-            if not group.machine.log_start_offset:
+            if not replica.machine.log_start_offset:
                 return False
             retention = Retention()  # records were deleted, and their entries kept for a replica that was behind
-        stamp = group.stamp(now, wall_ms)
+        stamp = replica.stamp(now, wall_ms)
         command = plan_trim(
-            group.extents,
+            replica.extents,
             retention,
-            log_start=group.machine.log_start_offset,
-            raft_start=group.machine.raft_start,
+            log_start=replica.machine.log_start_offset,
+            raft_start=replica.machine.raft_start,
             wall_ms=stamp[1],
-            needed_from=self._needed_from(group, now),
+            needed_from=self._needed_from(replica, now),
             held_bytes_max=self._held_bytes_max,
             reclaim_bytes=self._reclaim_bytes,
         )
         if command is None:
             return False
         if queues:
-            command = self._released(group.id, queues, command, group.machine.log_start_offset)
+            command = self._released(replica.id, queues, command, replica.machine.log_start_offset)
             if command is None:
                 return False
 
         def done(_answer: object) -> None:
-            self._trimming.discard(group.id)
+            self._trimming.discard(replica.id)
 
         try:
-            group.propose_command(trim_draft(group.machine, command, stamp), done)
-        except RaftRefusal:
+            replica.propose_command(trim_draft(replica.machine, command, stamp), done)
+        except RaftError:
             return False  # leadership is being handed over, or the quorum is slow: the next round will do
-        self._trimming.add(group.id)
+        self._trimming.add(replica.id)
         return True
 
     def deletion(self, group_id: GroupId, before: Offset, now: Tick) -> TrimCommand | None:
         """The command that deletes all committed records before an offset of a partition that is led here. None: ask
         again in a moment, for queues are still putting aside what they need. Raises PreconditionFailed where they keep
         some of it."""
-        group = self._hosted[group_id]
-        queues = group.machine.queues if isinstance(group.machine, PartitionMachine) else None
+        replica = self._hosted[group_id]
+        queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
         if queues:
             needed = queues.needed_from()
             if needed is not None and needed < before:
@@ -384,9 +384,9 @@ class LogMaintenance:
                         field="before_offset",
                     )
                 return None
-        gone = sum(extent.next_offset <= before for extent in group.extents)
-        kept_from, _ = _released(group.extents, gone, self._needed_from(group, now), self._held_bytes_max)
-        return TrimCommand(before, max(group.machine.raft_start, kept_from))
+        gone = sum(extent.next_offset <= before for extent in replica.extents)
+        kept_from, _ = _released(replica.extents, gone, self._needed_from(replica, now), self._held_bytes_max)
+        return TrimCommand(before, max(replica.machine.raft_start, kept_from))
 
     def _released(
         self, group_id: GroupId, queues: Queues, command: TrimCommand, log_start: Offset
@@ -407,16 +407,16 @@ class LogMaintenance:
         start, index = min(before.log_start_offset, wanted), min(before.raft_start, command.raft_start)
         return TrimCommand(start, index) if start > log_start else None
 
-    def removable(self, group: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:
+    def removable(self, replica: Replica, now: Tick, held_bytes_max: int) -> tuple[LogIndex, int]:
         """Return the first entry that the leader of a log without records must keep, and the bytes before it. Up to
         `held_bytes_max` bytes are kept for replicas that are behind."""
-        return _released(group.extents, len(group.extents), self._needed_from(group, now), held_bytes_max)
+        return _released(replica.extents, len(replica.extents), self._needed_from(replica, now), held_bytes_max)
 
-    def _needed_from(self, group: Replica, now: Tick) -> LogIndex:
+    def _needed_from(self, replica: Replica, now: Tick) -> LogIndex:
         """The first entry that some replica does not have which may come back for it soon. One that has not answered
         in this term has none; one that was silent for long is not waited for: it will need a snapshot."""
-        node = group.node
-        others = sorted(node.membership.all - {group.me})
+        node = replica.node
+        others = sorted(node.membership.all - {replica.me})
         gone = self._heartbeats.is_gone
         waited_for = [node.match_index(member) for member in others if not gone(member, now, self._waited_for)]
         return LogIndex(min(waited_for, default=node.applied_index) + 1)

@@ -34,11 +34,11 @@ from raftmq.node.interfaces import (
 )
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.liveness.early_messages import EarlyMessages
-from raftmq.node.replica.liveness.election_timeout import Patience
+from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats, ReplicaTimers
 from raftmq.node.replica.liveness.leadership import Barriers, ElectionLimiter, LeaderTable, ReplicaEvents
 from raftmq.node.replica.log_maintenance import LogMaintenance
-from raftmq.node.replica.recovery import Opening, Recovering, ReplicaRebuilder, ReplicaTombstones
+from raftmq.node.replica.recovery import RecoveryParticipant, ReplicaOpener, ReplicaRebuilder, ReplicaTombstones
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.resources import accepts_message
 from raftmq.node.replica.rounds import LinkFlowControl, ReadOrder, ReadResult, Round, RoundOutput
@@ -125,13 +125,15 @@ class ReplicaManager:
         self._hosted: dict[GroupId, Replica] = {}
         self._dirty = Worklist(wake)
         self._touch = self._dirty.add
-        self.patience = Patience(settings.raft, self.heartbeats)
-        self._deadlines = ReplicaTimers(self._hosted, self.heartbeats, clock, self._touch, settings.raft, self.patience)
+        self.adaptive_timeout = AdaptiveTimeout(settings.raft, self.heartbeats)
+        self._deadlines = ReplicaTimers(
+            self._hosted, self.heartbeats, clock, self._touch, settings.raft, self.adaptive_timeout
+        )
         self._watched: set[GroupId] = set()
         self._written_to: set[GroupId] = set()
         """Groups that have had a round since ``unwritten`` found all their entries on the disk."""
         self._early = EarlyMessages()
-        self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.patience.with_leader(None))
+        self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.adaptive_timeout.with_leader(None))
         self.maintenance = LogMaintenance(self._hosted, self.heartbeats, clock.tick(), settings)
         self._pending = Round(0)
         """What was to be written since the last round, in the order of its making: rows follow from the ones before."""
@@ -141,7 +143,7 @@ class ReplicaManager:
         self.tombstones = ReplicaTombstones(store, self)
         self.installer = SnapshotInstaller(self)
         self.rebuilder = ReplicaRebuilder(self)
-        self.recovering = Recovering(self)
+        self.recovering = RecoveryParticipant(self)
         for found in rows:
             row, ops = not_installing_row(found)  # a snapshot that an earlier process did not finish
             self.write(ops)
@@ -248,7 +250,7 @@ class ReplicaManager:
 
     def _open(self, row: ReplicaRow, is_new: bool = False) -> Replica:
         settings, rng, now = self._settings.raft_of(row.group), Random(self._rng.getrandbits(64)), self._clock.tick()
-        opening = Opening(self, self._store, settings, rng, now)
+        opening = ReplicaOpener(self, self._store, settings, rng, now)
         group = opening.create(row) if is_new else opening.open_or_replace(row)
         self._hosted[group.id] = group
         if group.halted is not None:
@@ -315,23 +317,23 @@ class ReplicaManager:
     def persisted(self, done: Round) -> None:
         """`done` and every round before it are durable (or, where it need not be synced, written)."""
         for mark in done.marks:
-            group = self._hosted.get(mark.group)
-            if group is None or group.generation != mark.generation:
+            replica = self._hosted.get(mark.group)
+            if replica is None or replica.generation != mark.generation:
                 continue
-            group.persisted(mark.term, mark.index)
-            self._progress(group)
+            replica.persisted(mark.term, mark.index)
+            self._progress(replica)
         outbox = RoundOutput(0, self._links)
         of = {mark.group: mark.generation for mark in done.marks}
         for node, message in done.after:
-            group = self._hosted.get(message.group)
+            replica = self._hosted.get(message.group)
             # A replica that was dropped and created anew must not answer for the one before.
-            if group is not None and group.halted is None and group.generation == of[message.group]:
+            if replica is not None and replica.halted is None and replica.generation == of[message.group]:
                 outbox.send(node, message)
         for node, channel, frame in outbox.frames():
             self._transport.send(node, channel, frame)
         for group_id, generation in done.installed:
-            if (group := self._hosted.get(group_id)) is not None and group.row.generation == generation:
-                group.switched()
+            if (replica := self._hosted.get(group_id)) is not None and replica.row.generation == generation:
+                replica.switched()
                 self._touch(group_id)
         for written in done.written:
             written()
@@ -353,12 +355,12 @@ class ReplicaManager:
 
     def next_deadline(self) -> Tick:
         """When ``tick`` must be called next."""
-        return self._deadlines.nearest(min(self.patience.next_beat, self.maintenance.deadline()))
+        return self._deadlines.nearest(min(self.adaptive_timeout.next_beat, self.maintenance.deadline()))
 
     def tick(self) -> None:
         """Time has passed."""
         now = self._clock.tick()
-        is_beat = self.patience.beats(now)  # first: a node that was late must not take the others for silent
+        is_beat = self.adaptive_timeout.beats(now)  # first: a node that was late must not take the others for silent
         self._deadlines.tick(now)
         if is_beat:
             self._beat(now)
@@ -371,9 +373,9 @@ class ReplicaManager:
         wall_ms = self._clock.wall_ms()
         for node in self.heartbeats.nodes:
             beat, ack = None, self.heartbeats.deferred_ack(node)
-            if self.patience.may_beat(node, now):
+            if self.adaptive_timeout.may_beat(node, now):
                 beat = self.heartbeats.beat(node, wall_ms)
-                self.patience.asked(node, beat.sequence, now)
+                self.adaptive_timeout.asked(node, beat.sequence, now)
             if beat is not None or ack is not None:
                 self._transport.send(node, Channel.RAFT, Frame(heartbeat=beat, heartbeat_ack=ack))
         self._deadlines.wake_silent(now)
@@ -418,7 +420,7 @@ class ReplicaManager:
                 for group_id in sorted(self._leading.led):
                     self._refresh(self._hosted[group_id], now)
         if frame.heartbeat_ack is not None:
-            self.patience.answered(peer.node, frame.heartbeat_ack.sequence, now)
+            self.adaptive_timeout.answered(peer.node, frame.heartbeat_ack.sequence, now)
             for group_id, term in self.heartbeats.on_ack(peer, frame.heartbeat_ack, now):
                 self._step(group_id, HeartbeatReply(source, self.me, term), now)
         for addressed in frame.messages:
@@ -440,13 +442,13 @@ class ReplicaManager:
             else:
                 self._progress(group)
 
-    def _progress(self, group: Replica) -> None:
+    def _progress(self, replica: Replica) -> None:
         """Have the next round look at the group if there is anything to do. Producers are answered without one. While
         elections wait for a slot, each input has a round made: it may have ended another one."""
-        if group.needs_round or self.elections.has_waiting:
-            self._touch(group.id)
-        elif group.leadership is not None:
-            self._leading.progressed(group)
+        if replica.needs_round or self.elections.has_waiting:
+            self._touch(replica.id)
+        elif replica.leadership is not None:
+            self._leading.progressed(replica)
             if self._leading.has_notices:
                 self._wake()
 
@@ -454,7 +456,7 @@ class ReplicaManager:
         """A stream to `node` is new: frames before it may be lost, and it may know nothing of what we lead."""
         self.heartbeats.reached(node)
         if channel is Channel.RAFT:
-            self.patience.connected(node)
+            self.adaptive_timeout.connected(node)
         self._forget(node, self._clock.tick(), is_new_process=False)
         if channel is Channel.RAFT and (mine := self._leading.mine()) is not None:
             self._transport.send(node, Channel.RAFT, mine)
@@ -486,38 +488,38 @@ class ReplicaManager:
 
     # -- leadership ------------------------------------------------------------------------------------------------
 
-    def leadership_changed(self, group: Replica) -> None:
+    def leadership_changed(self, replica: Replica) -> None:
         """Its role, term or leader is another, or it has halted. Called before anything of the change leaves."""
-        self.elections.entered(group)
-        if self._hosted.get(group.id) is group:
-            if self._leading.changed(group):
-                self._watched.add(group.id)
-                self.maintenance.leads(group.id)
-            self.events.group_progressed(group)
+        self.elections.entered(replica)
+        if self._hosted.get(replica.id) is replica:
+            if self._leading.changed(replica):
+                self._watched.add(replica.id)
+                self.maintenance.leads(replica.id)
+            self.events.group_progressed(replica)
 
-    def progressed(self, group: Replica) -> None:
+    def progressed(self, replica: Replica) -> None:
         """Something was persisted, committed, applied or acknowledged."""
-        if self._hosted.get(group.id) is not group:
+        if self._hosted.get(replica.id) is not replica:
             return
-        if group.leadership is not None:
-            self._leading.progressed(group)
-            if not group.leadership.settled():
-                self._watched.add(group.id)
-        self.maintenance.progressed(group)
-        self.barriers.progressed(group)
-        self.events.group_progressed(group)
+        if replica.leadership is not None:
+            self._leading.progressed(replica)
+            if not replica.leadership.settled():
+                self._watched.add(replica.id)
+        self.maintenance.progressed(replica)
+        self.barriers.progressed(replica)
+        self.events.group_progressed(replica)
 
-    def campaign_allowed(self, group: Replica) -> bool:
+    def campaign_allowed(self, replica: Replica) -> bool:
         """Whether it may ask for votes now. If not, ``elections`` says when."""
-        return self.elections.campaign_allowed(group, self._clock.tick())
+        return self.elections.campaign_allowed(replica, self._clock.tick())
 
     def takes_records(self, node: NodeId) -> bool:
         """Whether there is room for them on the disk of `node`, as far as is known."""
         return self.heartbeats.peer(node).disk is not DiskLevel.FULL
 
-    def _refresh(self, group: Replica, now: Tick) -> None:
+    def _refresh(self, replica: Replica, now: Tick) -> None:
         """The in-sync set of a group that is led here may be another."""
-        self._leading.tick(group, now)
+        self._leading.tick(replica, now)
         if self._leading.has_notices:
             self._wake()
 

@@ -19,21 +19,21 @@ SILENT_AFTER_MS = 2_000
 """A node that was silent for so long is named as missing when a group has no leader."""
 
 
-def missing(voters: Iterable[NodeId], is_away: Callable[[NodeId], bool]) -> list[NodeId]:
+def missing(voters: Iterable[NodeId], is_down: Callable[[NodeId], bool]) -> list[NodeId]:
     """Nodes that are away, and without which no leader can be elected; empty: there is a majority."""
     nodes = sorted(set(voters))
-    away = [node for node in nodes if is_away(node)]
-    return away if 2 * (len(nodes) - len(away)) <= len(nodes) and away else []
+    down = [node for node in nodes if is_down(node)]
+    return down if 2 * (len(nodes) - len(down)) <= len(nodes) and down else []
 
 
 def no_leader(what: str, voters: Iterable[NodeId], silence_ms: Callable[[NodeId], int]) -> NoLeader:
     """The error for callers of a group without a leader. `what`: its partition, or the controller."""
     nodes = sorted(set(voters))
-    away = missing(nodes, lambda node: silence_ms(node) >= SILENT_AFTER_MS)
-    if not away:
+    down = missing(nodes, lambda node: silence_ms(node) >= SILENT_AFTER_MS)
+    if not down:
         return NoLeader(f"{what} has no leader yet: an election takes a second or two")
     return NoLeader(
-        f"{what} has lost its quorum: of its replicas on nodes {listed(nodes)} those on {listed(away)} do not answer. "
+        f"{what} has lost its quorum: of its replicas on nodes {listed(nodes)} those on {listed(down)} do not answer. "
         "It is served again when a majority of them runs"
     )
 
@@ -98,8 +98,8 @@ def propose_membership(
     group.node.set_clock(now)  # from when on newcomers are waited for
     try:
         group.node.change_membership(target)
-    except raft.NotLeader as refusal:
-        raise NotLeader(str(refusal)) from None
-    except raft.RaftRefusal as refusal:
-        raise NotReady(str(refusal)) from None
+    except raft.NotLeader as error:
+        raise NotLeader(str(error)) from None
+    except raft.RaftError as error:
+        raise NotReady(str(error)) from None
     replicas.touch(group_id)

@@ -65,7 +65,7 @@ async def until_serving(replicas: ReplicaManager, clock: Clock, group_id: GroupI
     return group
 
 
-class Sight(IntEnum):
+class Visibility(IntEnum):
     """What a reader sees of transactions."""
 
     COMMITTED = 0
@@ -88,7 +88,7 @@ class OffsetBounds:
     last_stable_offset: Offset
     """Where the first open transaction begins, or the high watermark: consumers get this far."""
 
-    def refusal(self, text: str, field: str) -> OffsetOutOfRange:
+    def rejection(self, text: str, field: str) -> OffsetOutOfRange:
         """The error for an offset outside of them, which names both."""
         bounds = {"log_start_offset": str(self.log_start_offset), "high_watermark": str(self.high_watermark)}
         return OffsetOutOfRange(text, field=field, metadata=bounds)
@@ -138,7 +138,7 @@ class PartitionReader:
         max_bytes: int,
         min_bytes: int,
         max_wait_ms: int,
-        sight: Sight = Sight.COMMITTED,
+        sight: Visibility = Visibility.COMMITTED,
         is_traffic: bool = True,
     ) -> Fetched:
         """Batches from `offset` on, at least one if it is visible within `max_wait_ms`; else none. `is_traffic`: they
@@ -158,7 +158,7 @@ class PartitionReader:
         min_bytes: int,
         max_wait_ms: int,
         min_offset: Offset,
-        sight: Sight = Sight.COMMITTED,
+        sight: Visibility = Visibility.COMMITTED,
     ) -> Fetched:
         """As ``fetch``, from the replica on this node, which follows: what *it* knows to be committed.
 
@@ -166,26 +166,26 @@ class PartitionReader:
         within its high watermark in time.
         """
         deadline = Tick(self._clock.tick() + max_wait_ms)
-        group, least = self._followed(group_id), max(offset, min_offset)
-        if least > group.machine.next_offset:
-            await self._visible(group, Offset(least - 1), max(max_wait_ms, BEHIND_MS), stable=False)
+        replica, least = self._followed(group_id), max(offset, min_offset)
+        if least > replica.machine.next_offset:
+            await self._visible(replica, Offset(least - 1), max(max_wait_ms, BEHIND_MS), stable=False)
         if least > self._followed(group_id).machine.next_offset:
-            raise NotReady(f"this replica's high watermark is {group.machine.next_offset}, below {least}")
+            raise NotReady(f"this replica's high watermark is {replica.machine.next_offset}, below {least}")
         fetched = await self._gather(self._followed, group_id, offset, max_bytes, min_bytes, deadline, sight)
         self.traffic.read(group_id, fetched.batches)
         return fetched
 
     def follows(self, group_id: GroupId) -> bool:
         """This node holds a replica that follows a leader, and is in sync by that leader's last notice."""
-        group = self.replicas.group(group_id)
+        replica = self.replicas.group(group_id)
         notice = self.replicas.leaders.get(group_id)
         return (
-            group is not None
-            and not group.is_out_of_service
-            and group.node.leader not in (None, group.me)
+            replica is not None
+            and not replica.is_out_of_service
+            and replica.node.leader not in (None, replica.me)
             and notice is not None
-            and notice.term == group.node.term
-            and group.me.node in notice.in_sync
+            and notice.term == replica.node.term
+            and replica.me.node in notice.in_sync
         )
 
     def _followed(self, group_id: GroupId) -> Replica:
@@ -202,7 +202,7 @@ class PartitionReader:
         max_bytes: int,
         min_bytes: int,
         deadline: Tick,
-        sight: Sight,
+        sight: Visibility,
     ) -> Fetched:
         """Read until there is enough, there is no room for what comes next, or `deadline` has passed. ``hold`` raises
         where this replica must not answer.
@@ -215,12 +215,12 @@ class PartitionReader:
             group = hold(group_id)
             if batches and found.batches and found.batches[0].base_offset < offset:
                 break  # half of it is compacted, and was told: who asks for the rest expects a whole batch
-            more = found.committed() if sight is Sight.COMMITTED else found.batches
+            more = found.committed() if sight is Visibility.COMMITTED else found.batches
             max_bytes -= sum(len(batch.header) + len(batch.payload) for batch in more)
             if batches and max_bytes < 0:
                 break
             batches += more
-            aborted.update(dict.fromkeys(() if sight is Sight.COMMITTED else found.aborted()))
+            aborted.update(dict.fromkeys(() if sight is Visibility.COMMITTED else found.aborted()))
             min_bytes -= sum(len(batch.payload) for batch in more)
             is_all = found.next_offset in (offset, _end(group, sight))
             offset = found.next_offset
@@ -229,86 +229,86 @@ class PartitionReader:
             remaining = deadline - self._clock.tick()
             if remaining <= 0 or min_bytes <= 0:
                 break
-            if is_all and not await self._visible(group, offset, remaining, stable=sight is not Sight.ALL):
+            if is_all and not await self._visible(group, offset, remaining, stable=sight is not Visibility.ALL):
                 break
         group = hold(group_id)
         by_beginning = sorted(aborted, key=attrgetter("first_offset"))
         return Fetched(batches, self._bounds(group), offset, by_beginning)
 
-    async def _readable(self, group: Replica, offset: Offset) -> None:
+    async def _readable(self, replica: Replica, offset: Offset) -> None:
         """Raises OffsetOutOfRange, with both bounds.
 
         Only a leader whom a quorum confirms may say that an offset does not exist: one that was deposed without
         knowing it would end its readers, who have read further elsewhere.
         """
-        if offset > group.machine.next_offset:
-            await self.barrier(group.id, CONFIRM_MS)
-        bounds = self._bounds(group)
+        if offset > replica.machine.next_offset:
+            await self.barrier(replica.id, CONFIRM_MS)
+        bounds = self._bounds(replica)
         if not bounds.log_start_offset <= offset <= bounds.high_watermark:
             text = f"offset {offset} is outside [{bounds.log_start_offset}, {bounds.high_watermark}]"
-            raise bounds.refusal(text, "offset")
+            raise bounds.rejection(text, "offset")
 
     async def reached(self, group_id: GroupId, offset: Offset, wait_ms: int) -> None:
         """Return when the high watermark is at `offset` or above. Raises NotReady where it is not within `wait_ms`."""
-        group = await until_serving(self.replicas, self._clock, group_id, Tick(self._clock.tick() + wait_ms))
-        if offset > group.machine.next_offset and not await self._visible(
-            group, Offset(offset - 1), wait_ms, stable=False
+        replica = await until_serving(self.replicas, self._clock, group_id, Tick(self._clock.tick() + wait_ms))
+        if offset > replica.machine.next_offset and not await self._visible(
+            replica, Offset(offset - 1), wait_ms, stable=False
         ):
-            raise NotReady(f"the high watermark is {group.machine.next_offset}, below {offset}", field="min_offset")
+            raise NotReady(f"the high watermark is {replica.machine.next_offset}, below {offset}", field="min_offset")
 
     async def _read(
-        self, group: Replica, offset: Offset, max_bytes: int, hold: Callable[[GroupId], Replica], sight: Sight
+        self, replica: Replica, offset: Offset, max_bytes: int, hold: Callable[[GroupId], Replica], sight: Visibility
     ) -> _Part:
-        end = _end(group, sight)
+        end = _end(replica, sight)
         # Taken before the log is read: what moves into the base meanwhile is forgotten.
-        known = group.machine.transactions if isinstance(group.machine, PartitionMachine) else Transactions()
+        known = replica.machine.transactions if isinstance(replica.machine, PartitionMachine) else Transactions()
         began, aborted = known.began, known.aborted
         if offset >= end:
             return _Part([], offset)
-        if offset >= group.folding.readable_before:
-            held = group.tail.batches(offset, end, max_bytes)
+        if offset >= replica.compaction_state.readable_before:
+            held = replica.tail.batches(offset, end, max_bytes)
             if held is not None:
                 return _Part.of([BatchRow.of(entry) for entry in held], offset, began, aborted)
-        generation = group.generation
+        generation = replica.generation
         for is_last in (False, True):  # what is damaged stays damaged; a bit that was flipped on its way does not
             try:
-                if not group.is_compacted:
+                if not replica.is_compacted:
                     batches = await self._reader.read_batches(generation, offset, end, max_bytes)
                     return _Part.of(batches, offset, began, aborted)
-                compaction = self.replicas.maintenance.compactor.settings.get(group.id)
+                compaction = self.replicas.maintenance.compactor.settings.get(replica.id)
                 work = partial(
                     read_records, generation=generation, offset=offset, end=end, max_bytes=max_bytes,
-                    term=group.row.anchor.term, exact_times=compaction is None or compaction.has_moved_keys,
+                    term=replica.row.anchor.term, exact_times=compaction is None or compaction.has_moved_keys,
                 )  # fmt: skip
                 found = await self._reader.read(work, generation, f"the records at offset {offset}")
                 return _Part(found.batches, found.next_offset, began, aborted)
             except DataLoss as loss:
-                if group.generation != generation:
+                if replica.generation != generation:
                     raise NotReady("a snapshot took this replica's place under the read") from None
                 # The topic may have been deleted under the read, or trimmed.
-                await self._readable(hold(group.id), offset)
+                await self._readable(hold(replica.id), offset)
                 if is_last:
-                    if self.replicas.group(group.id) is group:
-                        self.replicas.rebuilder.found(group, loss.message)
+                    if self.replicas.group(replica.id) is replica:
+                        self.replicas.rebuilder.found(replica, loss.message)
                     raise
         raise AssertionError("the last try answers or raises")
 
-    async def _visible(self, group: Replica, offset: Offset, wait_ms: int, *, stable: bool) -> bool:
+    async def _visible(self, replica: Replica, offset: Offset, wait_ms: int, *, stable: bool) -> bool:
         """Wait until the record at `offset` is committed, and (`stable`) no transaction before it is open; False when
         the time is over. Raises NotLeader."""
         seen: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        number = self.replicas.barriers.watch(group, offset, partial(complete_future, seen), stable=stable)
+        number = self.replicas.barriers.watch(replica, offset, partial(complete_future, seen), stable=stable)
         wait = asyncio.timeout(wait_ms / 1000)
         try:
             async with wait:
-                self._waits[wait] = group.id
+                self._waits[wait] = replica.id
                 if not await seen:
                     raise NotLeader("leadership of the partition was lost while waiting for records")
         except TimeoutError:
             return False
         finally:
             del self._waits[wait]
-            self.replicas.barriers.unwatch(group.id, number)
+            self.replicas.barriers.unwatch(replica.id, number)
         return True
 
     def end_waits(self, group_ids: Collection[GroupId]) -> None:
@@ -318,10 +318,10 @@ class PartitionReader:
             if group_id in group_ids and not wait.expired():
                 wait.reschedule(asyncio.get_running_loop().time())
 
-    def _bounds(self, group: Replica) -> OffsetBounds:
-        machine, term = group.machine, group.node.term
+    def _bounds(self, replica: Replica) -> OffsetBounds:
+        machine, term = replica.machine, replica.node.term
         start = machine.log_start_offset
-        begin = max(start, self.replicas.maintenance.consumed_positions.start(group.id, term))
+        begin = max(start, self.replicas.maintenance.consumed_positions.start(replica.id, term))
         return OffsetBounds(start, machine.next_offset, term, begin, machine.last_stable_offset)
 
     async def bounds(self, group_id: GroupId, timeout_ms: int) -> OffsetBounds:
@@ -371,8 +371,8 @@ class PartitionReader:
             raise DeadlineExceeded(late, outcome=outcome) from None
 
 
-def _end(group: Replica, sight: Sight) -> Offset:
-    return group.machine.next_offset if sight is Sight.ALL else group.machine.last_stable_offset
+def _end(replica: Replica, sight: Visibility) -> Offset:
+    return replica.machine.next_offset if sight is Visibility.ALL else replica.machine.last_stable_offset
 
 
 @frozen

@@ -16,13 +16,13 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.errors import MembershipRefused
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import InitialState, Membership
-from raftmq.core.records.base import BaseRow
+from raftmq.core.records.base import SegmentRow
 from raftmq.core.records.entry import LogEntry, chain_follows
 from raftmq.core.records.state import CorruptState
 from raftmq.errors import PreconditionFailed
 from raftmq.internal.v1 import storage_pb2
 from raftmq.node.interfaces import Anchor, PutNode, ReplicaRow, StateKind, StorageError, Store
-from raftmq.node.replica.compaction.segment import read_base
+from raftmq.node.replica.compaction.segment import read_segment
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.rows import may_rebuild, rebuilt_row
@@ -30,11 +30,11 @@ from raftmq.node.replica.rows import may_rebuild, rebuilt_row
 if TYPE_CHECKING:
     from raftmq.node.replica.manager import ReplicaManager
 
-_Log = tuple[tuple[tuple[Term, LogIndex], ...], LogEntry | None, Extents, "BaseRow | None"]
+_Log = tuple[tuple[tuple[Term, LogIndex], ...], LogEntry | None, Extents, "SegmentRow | None"]
 
 
 @frozen
-class Opening:
+class ReplicaOpener:
     """Makes replicas of their rows, with what all replicas of a node share at one moment."""
 
     owner: ReplicaManager
@@ -67,7 +67,7 @@ class Opening:
         return self._assemble(row, machine_of(row.group, row.kind), ((), None, Extents(), None))
 
     def _assemble(self, row: ReplicaRow, machine: AnyMachine, log: _Log) -> Replica:
-        runs, end, extents, base = log
+        runs, end, extents, segment = log
         last = LogIndex(row.raft_start - 1) if end is None else end.index
         if machine.applied_index > last:
             raise StorageError(
@@ -94,9 +94,9 @@ class Opening:
             self.config, owner.me, restored, self.rng, self.now,
             last_contact=lambda member: owner.heartbeats.last_contact(opened[0], member),
             campaign_allowed=lambda: owner.campaign_allowed(opened[0]),
-            patience=owner.patience.with_leader,
+            adaptive_timeout=owner.adaptive_timeout.with_leader,
         )  # fmt: skip
-        opened.append(Replica(row, node, machine, self.store, end, extents, base, owner))
+        opened.append(Replica(row, node, machine, self.store, end, extents, segment, owner))
         return opened[0]
 
 
@@ -127,12 +127,12 @@ def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:
             extents.add(entry)
         chain = entry.chain
         last = entry
-    base = read_base(store, row.generation)
-    if base is not None and base.before < row.anchor.offset:
+    segment = read_segment(store, row.generation)
+    if segment is not None and segment.before < row.anchor.offset:
         raise StorageError(
-            f"group {row.group}: the base ends at offset {base.before}, the log begins at {row.anchor.offset}"
+            f"group {row.group}: the base ends at offset {segment.before}, the log begins at {row.anchor.offset}"
         )
-    return tuple(runs), last, extents, base
+    return tuple(runs), last, extents, segment
 
 
 KEY = "departed"
@@ -228,16 +228,16 @@ class ReplicaRebuilder:
         self._owner = owner
         self._started_over: set[GroupId] = set()
 
-    def found(self, group: Replica, reason: str) -> None:
+    def found(self, replica: Replica, reason: str) -> None:
         """A reader met what cannot be read. A replica that cannot start over goes on: the rest of it may be whole."""
-        if self._may(group.row):
-            group.halt(reason, is_damaged=True)
-            self._owner.touch(group.id)
+        if self._may(replica.row):
+            replica.halt(reason, is_damaged=True)
+            self._owner.touch(replica.id)
 
-    def look(self, group: Replica) -> ReplicaRow | None:
+    def look(self, replica: Replica) -> ReplicaRow | None:
         """Of a group that halted as damaged: the row of the replica that takes its place. None: it stays halted."""
-        group.damage_noted()
-        return self.start_over(group.row, group.halted or "")
+        replica.damage_noted()
+        return self.start_over(replica.row, replica.halted or "")
 
     def start_over(self, row: ReplicaRow, reason: str) -> ReplicaRow | None:
         """The row of a replica that takes the place of the damaged one. None where none may."""
@@ -254,7 +254,7 @@ class ReplicaRebuilder:
 
 
 @frozen
-class Held:
+class SurvivingReplica:
     """What one replica that is left holds, and knows, of its group."""
 
     replica: ReplicaId
@@ -275,7 +275,7 @@ class Held:
     """When its last entry was appended; 0: it has none, or a leader is known."""
 
 
-class Recovering:
+class RecoveryParticipant:
     """This node's part in a recovery without a majority: it reports what its replicas hold, and carries out the steps.
 
     The steps, and why they are safe, are in ``raft/forcing.py``. Who decides is ``controller/recovery.py``.
@@ -304,42 +304,42 @@ class Recovering:
         self._owner.write([], durable, must_sync=True)
 
     def _do(self, group_id: GroupId, step: Callable[[Replica], None]) -> None:
-        group = self._owner.group(group_id)
-        if group is None:
+        replica = self._owner.group(group_id)
+        if replica is None:
             return  # its topic was deleted: the metadata may have said so only now
-        if group.is_out_of_service:
+        if replica.is_out_of_service:
             raise PreconditionFailed(f"the replica of group {group_id} on this node takes no part now")
         try:
-            step(group)
-        except MembershipRefused as refusal:
-            raise PreconditionFailed(f"group {group_id}: {refusal}") from None
+            step(replica)
+        except MembershipRefused as error:
+            raise PreconditionFailed(f"group {group_id}: {error}") from None
         self._owner.touch(group_id)
 
 
-def held(group: Replica) -> Held:
-    """What there is of `group` here."""
-    node = group.node
+def held(replica: Replica) -> SurvivingReplica:
+    """What there is of `replica` here."""
+    node = replica.node
     last_term = node.term_at(node.last_index)
-    return Held(
-        group.me,
-        group.id,
+    return SurvivingReplica(
+        replica.me,
+        replica.id,
         node.term,
         Term(0) if last_term is None else last_term,
         node.last_index,
         node.membership,
-        leads=group.is_leader,
-        votes=group.halted is None and not node.suspect,
-        reads=group.halted is None,
-        high_watermark=group.machine.next_offset,
-        end_offset=group.end_offset,
-        wall_ms=0 if node.leader is not None else _last_stamp(group),
+        leads=replica.is_leader,
+        votes=replica.halted is None and not node.suspect,
+        reads=replica.halted is None,
+        high_watermark=replica.machine.next_offset,
+        end_offset=replica.end_offset,
+        wall_ms=0 if node.leader is not None else _last_stamp(replica),
     )
 
 
-def _last_stamp(group: Replica) -> int:
-    if group.node.last_index < group.row.raft_start:
-        return group.row.anchor.wall_ms
+def _last_stamp(replica: Replica) -> int:
+    if replica.node.last_index < replica.row.raft_start:
+        return replica.row.anchor.wall_ms
     try:
-        return group.header(group.node.last_index).wall_ms
+        return replica.header(replica.node.last_index).wall_ms
     except StorageError:
         return 0

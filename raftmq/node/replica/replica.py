@@ -24,7 +24,7 @@ from raftmq.core.raft.errors import HistoryConflict
 from raftmq.core.raft.messages import Message, Ready
 from raftmq.core.raft.node import RaftNode
 from raftmq.core.raft.types import EntryKind, Role
-from raftmq.core.records.base import ROW, BaseRow
+from raftmq.core.records.base import ROW, SegmentRow
 from raftmq.core.records.entry import CorruptEntry, LogEntry
 from raftmq.core.records.state import PoisonEntry
 from raftmq.errors import LeadershipLost, RaftmqError
@@ -40,7 +40,7 @@ from raftmq.node.interfaces import (
     TruncateFrom,
     WriteOp,
 )
-from raftmq.node.replica.compaction.cleaner import Folding
+from raftmq.node.replica.compaction.cleaner import CompactionState
 from raftmq.node.replica.log import EntryCache, Extents, LogEnd, Proposal
 from raftmq.node.replica.replication import ReadBack, Replication
 from raftmq.node.replica.rounds import PersistMark, ReadOrder, RoundOutput
@@ -74,7 +74,7 @@ class Replica:
         store: Store,
         end: LogEntry | None,
         extents: Extents,
-        base: BaseRow | None,
+        segment: SegmentRow | None,
         owner: ReplicaManager,
     ) -> None:
         self.id: GroupId = row.group
@@ -101,7 +101,7 @@ class Replica:
         self._seen = (node.role, node.term, node.leader)
         self.commands: dict[LogIndex, tuple[Term, Callable[[object | RaftmqError], None]]] = {}
         self._drafted = 0
-        self.folding = Folding(base)
+        self.compaction_state = CompactionState(segment)
         self._snapshot: IncomingSnapshot | None = None
         self._is_switching = False
         self._wall_ms = 0
@@ -181,13 +181,13 @@ class Replica:
     @property
     def is_compacted(self) -> bool:
         """Whether records of its log have moved into a base, or may at any moment."""
-        has_target = isinstance(self.machine, PartitionMachine) and self.machine.fold is not None
-        return has_target or self.folding.base is not None
+        has_target = isinstance(self.machine, PartitionMachine) and self.machine.compaction_target is not None
+        return has_target or self.compaction_state.segment is not None
 
     @property
     def stored_bytes(self) -> int:
         """What the log takes on this disk, and what is kept of entries that it has lost."""
-        return self.extents.size + (0 if self.folding.base is None else self.folding.base.size)
+        return self.extents.size + (0 if self.compaction_state.segment is None else self.compaction_state.segment.size)
 
     @property
     def is_leader(self) -> bool:
@@ -243,7 +243,7 @@ class Replica:
             self.halted is not None
             or self.node.has_ready()
             or self.machine.raft_start > self.row.raft_start
-            or self.folding.is_due(self)
+            or self.compaction_state.is_due(self)
         )
 
     def entry(self, index: LogIndex) -> LogEntry | None:
@@ -390,32 +390,32 @@ class Replica:
 
     def _trim(self, outbox: RoundOutput) -> None:
         """Remove the entries that an applied command has trimmed from this disk too, or that are in the base now."""
-        self._fold(outbox)
+        self._compact(outbox)
         start = LogIndex(min(self.machine.raft_start, self.node.persisted_index + 1))
-        if start <= self.row.raft_start or not self.folding.lets_trim:
+        if start <= self.row.raft_start or not self.compaction_state.lets_trim:
             return
         last, log_start = self.header(LogIndex(start - 1)), self.machine.log_start_offset
         if last.next_offset > log_start:
             raise CorruptEntry(f"a trim removes entry {last.index}, whose records can still be read")
-        if self.folding.base is not None:
-            base = self.folding.trimmed(last.next_offset, log_start)
-            outbox.round.ops.append(PutHeld(self.generation, ((ROW, base.encode()),)))
+        if self.compaction_state.segment is not None:
+            segment = self.compaction_state.trimmed(last.next_offset, log_start)
+            outbox.round.ops.append(PutHeld(self.generation, ((ROW, segment.encode()),)))
         self._remove(last, outbox)
 
-    def _fold(self, outbox: RoundOutput) -> None:
+    def _compact(self, outbox: RoundOutput) -> None:
         """Write the slice that was made for the base, if there is one (``replica.compaction.cleaner``)."""
-        made = self.folding.take()
+        made = self.compaction_state.take()
         if made is None:
             return
         outbox.round.ops.append(PutHeld(self.generation, made.rows))
         if made.last is not None:
             self._remove(made.last, outbox)
-        outbox.round.written.append(partial(self._folded, self.folding, self.row.anchor.offset))
+        outbox.round.written.append(partial(self._compacted, self.compaction_state, self.row.anchor.offset))
 
-    def _folded(self, folding: Folding, log_begins: Offset) -> None:
+    def _compacted(self, compaction_state: CompactionState, log_begins: Offset) -> None:
         """Only now that readers find it in the base may the state machine forget what concerns the log alone."""
-        folding.written()
-        if folding is self.folding and isinstance(self.machine, PartitionMachine):
+        compaction_state.written()
+        if compaction_state is self.compaction_state and isinstance(self.machine, PartitionMachine):
             self.machine.log_begins(log_begins)
             self._owner.events.group_progressed(self)
 
@@ -424,7 +424,7 @@ class Replica:
 
         The derived state goes into the same batch: without those entries it could not be replayed.
         """
-        self.folding.withdraw()
+        self.compaction_state.withdraw()
         self.row, ops = trimmed_row(self.row, last, self.machine.log_start_offset)
         self._put_rows(outbox)
         outbox.round.ops.extend(ops)
@@ -482,7 +482,11 @@ class Replica:
         assert self._is_switching
         self._is_switching = False
         self.generation = self.row.generation
-        self.machine, self.extents, self.folding = snapshot.machine, snapshot.extents, Folding(snapshot.base)
+        self.machine, self.extents, self.compaction_state = (
+            snapshot.machine,
+            snapshot.extents,
+            CompactionState(snapshot.segment),
+        )
         self.extents.restored_ms = self._owner.restored_ms
         self.flushed = self.machine.applied_index
         self._end = LogEnd(self.row.anchor, snapshot.end)

@@ -45,7 +45,7 @@ _START_OVER = (
 
 
 @frozen
-class Opened:
+class OpenedDirectory:
     """A directory in use. ``suspect_reason`` None: nothing is missing."""
 
     database: Database
@@ -63,7 +63,7 @@ class _Found:
     problem: str | None = None
 
 
-def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning) -> Opened:
+def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning) -> OpenedDirectory:
     """Raises StorageRefused, StorageError or OSError; then nothing is left open."""
     found = _find(directory)
     founding = found.mark == FOUNDING
@@ -162,7 +162,7 @@ def _write(database: Database, replicas: Iterable[ReplicaRow], node: dict[bytes,
     database.sync()
 
 
-def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, found: _Found) -> Opened:
+def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, found: _Found) -> OpenedDirectory:
     mark, problem = found.mark, found.problem
     if mark is not None and found.store_id != before.store_id:
         mark, problem = None, "the tail marker belongs to another disk"
@@ -176,7 +176,7 @@ def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, fo
     _write(database, raised, {IDENTITY_KEY: encode_identity(disk)})
     database.flush(Family.NODE)
     mark = first_mark(disk, mark, read_replicas(database), database.sequence)
-    return Opened(database, Marker(directory.marker, disk.store_id, mark), disk, problem)
+    return OpenedDirectory(database, Marker(directory.marker, disk.store_id, mark), disk, problem)
 
 
 def found(path: Path, store_id: StoreId) -> None:

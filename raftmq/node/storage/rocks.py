@@ -23,7 +23,7 @@ from raftmq.node.interfaces import (
 from raftmq.node.storage.changes import BatchBuilder, Tails
 from raftmq.node.storage.directory import DataDirectory
 from raftmq.node.storage.keys import REPLICA_FAMILIES, Family, node_key
-from raftmq.node.storage.opening import Opened, open_disk, read_replicas, suspect_all
+from raftmq.node.storage.opening import OpenedDirectory, open_disk, read_replicas, suspect_all
 from raftmq.node.storage.options import Tuning
 from raftmq.node.storage.reading import StoredLogs
 from raftmq.node.storage.shortage import ROOM_BYTES, capacity, free_bytes, is_shortage, storage_error
@@ -63,7 +63,7 @@ class RocksStore(StoredLogs):
             opened.disk.store_id, opened.disk.boot_count, opened.suspect_reason is not None, opened.disk.lost
         )
 
-    def _open(self, node: NodeId, tuning: Tuning) -> Opened:
+    def _open(self, node: NodeId, tuning: Tuning) -> OpenedDirectory:
         try:
             # To open a database is to write, and each attempt would leave its traces.
             if free_bytes(self._directory.path) < ROOM_BYTES:

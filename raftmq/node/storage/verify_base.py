@@ -18,8 +18,8 @@ from raftmq.core.records.base import (
     KEY,
     RECORD,
     ROW,
-    BaseRow,
-    CorruptBase,
+    CorruptSegment,
+    SegmentRow,
     WholeBatch,
     decode_kept,
     deletion_key,
@@ -35,7 +35,7 @@ _END = b"\4"
 """After all kinds of rows."""
 
 
-def check_base(logs: StoredLogs, generation: Generation, log_begins: Offset, problem: Callable[[str], None]) -> str:
+def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, problem: Callable[[str], None]) -> str:
     """Call `problem` for everything that is wrong. Returns a note, empty where there is no base. Raises StorageError
     where it cannot be read on. `log_begins`: the first offset in the replica's log."""
     (found,) = logs.held_values(generation, [ROW])
@@ -44,8 +44,8 @@ def check_base(logs: StoredLogs, generation: Generation, log_begins: Offset, pro
             problem("there are rows of a base without its own")
         return ""
     try:
-        row = BaseRow.decode(found)
-    except CorruptBase as error:
+        row = SegmentRow.decode(found)
+    except CorruptSegment as error:
         problem(str(error))
         return ""
     if row.before < log_begins:
@@ -55,7 +55,9 @@ def check_base(logs: StoredLogs, generation: Generation, log_begins: Offset, pro
 
 
 class _Check:
-    def __init__(self, logs: StoredLogs, generation: Generation, row: BaseRow, problem: Callable[[str], None]) -> None:
+    def __init__(
+        self, logs: StoredLogs, generation: Generation, row: SegmentRow, problem: Callable[[str], None]
+    ) -> None:
         self._logs = logs
         self._generation = generation
         self._row = row
@@ -63,7 +65,7 @@ class _Check:
         self._keys = self._deletions = 0
 
     def records(self) -> None:
-        row, found = self._row, BaseRow(self._row.before, self._row.deletions_before, self._row.log_start)
+        row, found = self._row, SegmentRow(self._row.before, self._row.deletions_before, self._row.log_start)
         for key, value in self._logs.held(self._generation, RECORD, KEY):
             try:
                 offset, kept = key_offset(key), decode_kept(value)
@@ -73,7 +75,7 @@ class _Check:
                     self._problem(f"the base has a record of offset {offset}, which lies outside of it")
                 if not isinstance(kept.content, WholeBatch):
                     self._record(offset, types_pb2.Record.FromString(kept.content), len(value), digest)
-            except (CorruptBase, DecodeError) as error:
+            except (CorruptSegment, DecodeError) as error:
                 self._problem(f"the base, row {key.hex()}: {error}")
         if found != row:
             self._problem(

@@ -27,7 +27,7 @@ from raftmq.node.storage.database import Cursor, Database
 from raftmq.node.storage.keys import TIME_BUCKET_MS, Family, generation_range, pair_key, pair_number, value_number
 from raftmq.node.storage.reading import StoredLogs
 from raftmq.node.storage.rows import encode_offset
-from raftmq.node.storage.verify_base import check_base
+from raftmq.node.storage.verify_base import check_segment
 from raftmq.v1 import types_pb2
 
 PROBLEMS_MAX = 20
@@ -73,7 +73,7 @@ def check_replica(database: Database, row: ReplicaRow) -> LogReport:
     except StorageError as error:
         report.problem(str(error))
     try:
-        if note := check_base(StoredLogs(database), row.generation, row.anchor.offset, report.problem):
+        if note := check_segment(StoredLogs(database), row.generation, row.anchor.offset, report.problem):
             report.notes.append(note)
     except StorageError as error:
         report.problem(str(error))
@@ -85,7 +85,7 @@ def check_replica(database: Database, row: ReplicaRow) -> LogReport:
     return report
 
 
-class _Beside:
+class _CompanionRows:
     """Rows of another family that go along with a log: each must be asked for, in order of their keys."""
 
     def __init__(self, cursor: Cursor, surplus: Callable[[bytes, bytes], None]) -> None:
@@ -138,9 +138,9 @@ class _Check:
         low, high = generation_range(generation)
         families = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES)
         with self._database.scans([(family, low, high) for family in families]) as cursors:
-            payloads = _Beside(cursors[1], self._surplus("payload", "entry"))
-            offsets = _Beside(cursors[2], self._surplus("row of the offset index", "offset"))
-            times = _Beside(cursors[3], self._surplus_second)
+            payloads = _CompanionRows(cursors[1], self._surplus("payload", "entry"))
+            offsets = _CompanionRows(cursors[2], self._surplus("row of the offset index", "offset"))
+            times = _CompanionRows(cursors[3], self._surplus_second)
             chain: bytes | None = self._row.anchor.chain
             for key, value in cursors[0]:
                 entry = self._entry(pair_number(key, generation), value, chain)
@@ -199,7 +199,9 @@ class _Check:
         if (entry.count > 0) != (entry.kind is EntryKind.DATA):
             self._report.problem(f"entry {entry.index} is a {entry.kind.name} with {entry.count} records")
 
-    def _check_records(self, entry: LogEntry, payload: bytes | None, offsets: _Beside, times: _Beside) -> None:
+    def _check_records(
+        self, entry: LogEntry, payload: bytes | None, offsets: _CompanionRows, times: _CompanionRows
+    ) -> None:
         report, index = self._report, entry.index
         if payload is None:
             report.problem(f"entry {index}: its payload is missing")
@@ -222,7 +224,7 @@ class _Check:
             report.problem(f"the offset index says something else of offset {entry.base_offset} than the log")
         self._check_second(entry, times)
 
-    def _check_second(self, entry: LogEntry, times: _Beside) -> None:
+    def _check_second(self, entry: LogEntry, times: _CompanionRows) -> None:
         """A log that was trimmed inside a second keeps that second's row, which names a record that is gone."""
         second = entry.wall_ms // TIME_BUCKET_MS
         if second <= self._newest_second:

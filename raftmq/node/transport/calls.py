@@ -18,7 +18,7 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import SnapshotPart
 from raftmq.node.transport.resolver import resolve
 from raftmq.node.transport.snapshot_codec import decode_part
-from raftmq.node.transport.wire.asking import Asking, CallRefused, Dialled, ask, dial, dialled, hang_up
+from raftmq.node.transport.wire.asking import CallRefused, OutboundCall, OutboundConnection, ask, dial, dialled, hang_up
 from raftmq.node.transport.wire.connection import Pings
 
 SEND, FORWARD, IDENTIFY, FETCH_SNAPSHOT = (
@@ -52,7 +52,7 @@ class ForwardChannel:
         self._address = address
         self._node = node
         self._security = security
-        self._connections: list[Dialled] = []
+        self._connections: list[OutboundConnection] = []
         """Oldest first. Retired connections stay here until their last call has ended."""
         self._dialling: asyncio.Task[None] | None = None
         self._dialled_at = 0.0
@@ -102,7 +102,7 @@ class ForwardChannel:
         async with asyncio.timeout_at(deadline):
             return await ask(connection, FORWARD, message)
 
-    def _free_connection(self) -> Dialled | None:
+    def _free_connection(self) -> OutboundConnection | None:
         """Return the oldest connection with a free stream. Once that is half empty, retire the newer ones."""
         for position, connection in enumerate(self._connections, 1):
             if connection.has_free_stream:
@@ -174,7 +174,7 @@ async def fetch_snapshot(
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             connection = await dial(address, node, security, BULK_PINGS)
-        call = Asking(connection, FETCH_SNAPSHOT)
+        call = OutboundCall(connection, FETCH_SNAPSHOT)
         call.send(request.SerializeToString())
         call.end()
         while (part := await _next_part(call)) is not None:
@@ -187,7 +187,7 @@ async def fetch_snapshot(
             await hang_up(connection)
 
 
-async def _next_part(call: Asking) -> bytes | None:
+async def _next_part(call: OutboundCall) -> bytes | None:
     """Wait for the next message for as long as bytes keep arriving, however slow the link is. Raises TimeoutError."""
     while True:
         received = call.received_bytes

@@ -28,7 +28,7 @@ from raftmq.node.transport.codec import encode_frame
 from raftmq.node.transport.probe import ProbeResult, probe
 from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.asking import Asking, Dialled, dial, hang_up
+from raftmq.node.transport.wire.asking import OutboundCall, OutboundConnection, dial, hang_up
 from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
 
 if TYPE_CHECKING:
@@ -105,10 +105,10 @@ class LinkStats:
     queued_bytes: int = 0
 
 
-class _Sending(Asking):
+class _StreamCall(OutboundCall):
     """The call that a stream is. `pump`: sends what there is."""
 
-    def __init__(self, connection: Dialled, pump: Callable[[], None]) -> None:
+    def __init__(self, connection: OutboundConnection, pump: Callable[[], None]) -> None:
         super().__init__(connection, SEND, headers.pack([(KEEPALIVE_METADATA, "1")]))
         self._pump = pump
         self._source_port = str(connection.source_port)
@@ -161,9 +161,9 @@ class PeerLink:
         self._rng = rng
         self._outbox = SendQueue(limits)
         self._redial = asyncio.Event()
-        self._call: _Sending | None = None
+        self._call: _StreamCall | None = None
         self._cut = ""  # why this side ended the stream that is up
-        self._last_refusal = ""
+        self._last_rejection = ""
         self._stats = LinkStats(route.node, route.channel)
         self._task = asyncio.get_running_loop().create_task(
             self._run(), name=f"link to node {route.node}, {route.channel.name}"
@@ -251,14 +251,14 @@ class PeerLink:
         except TimeoutError:
             return
 
-    async def _stream(self) -> tuple[_Sending, BootCount] | None:
+    async def _stream(self) -> tuple[_StreamCall, BootCount] | None:
         """Dial, and wait until the stream ends. Return it with the peer's boot count, or None if it was refused."""
         route, connection = self.route, None
         pings = PINGS if route.channel is Channel.RAFT else BULK_PINGS
         try:
             async with asyncio.timeout(HANDSHAKE_TIMEOUT_S):
                 connection = await dial(route.address, route.node, self._security, pings)
-                call = _Sending(connection, self._pump)
+                call = _StreamCall(connection, self._pump)
                 call.send(route.hello())
                 boot = await call.accepted()
         except OSError as error:
@@ -275,14 +275,14 @@ class PeerLink:
                 await hang_up(connection)
 
     def _refused(self, reason: str) -> None:
-        if reason != self._last_refusal:  # a peer that is down for an hour is one line, not thousands
-            self._last_refusal = reason
+        if reason != self._last_rejection:  # a peer that is down for an hour is one line, not thousands
+            self._last_rejection = reason
             _log.warning("peer stream refused", **self._name, reason=reason)
 
-    async def _live(self, call: _Sending, boot: BootCount) -> None:
+    async def _live(self, call: _StreamCall, boot: BootCount) -> None:
         self._call = call
         self._stats.connects += 1
-        self._last_refusal = ""
+        self._last_rejection = ""
         _log.info("stream to a peer is up", **self._name, boot=boot)
         try:
             self._events.on_peer_up(self.route.node, self.route.channel)

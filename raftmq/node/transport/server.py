@@ -28,7 +28,7 @@ from raftmq.node.transport.snapshot_codec import encode_part, requested
 from raftmq.node.transport.wire import headers
 from raftmq.node.transport.wire.headers import Headers
 from raftmq.node.transport.wire.port import Port
-from raftmq.node.transport.wire.serving import ARRIVAL_S, Accepted, Answering, Method, Request
+from raftmq.node.transport.wire.serving import ARRIVAL_S, InboundCall, InboundConnection, Method, Request
 
 PROGRESS_ACK_BYTES, PROGRESS_ACK_S = 4 * 1024, 0.5
 """On a slow link a keepalive waits behind the data, so a stream also acknowledges data: once this many bytes have
@@ -63,10 +63,10 @@ class InboundStats:
     refused_streams: int = 0
 
 
-class _Stream(Answering):
+class _Stream(InboundCall):
     """A call of ``Send``: a hello, then frames. On request, empty responses acknowledge the sender's keepalives."""
 
-    def __init__(self, server: PeerServer, connection: Accepted, number: int) -> None:
+    def __init__(self, server: PeerServer, connection: InboundConnection, number: int) -> None:
         super().__init__(connection, number, SEND, server.counts)
         self.peer: PeerInfo | None = None
         """Once its hello is accepted."""
@@ -103,7 +103,7 @@ class _Stream(Answering):
             self.finish()
 
     def on_silence(self) -> None:
-        self.finish(self._server.refusal(f"no hello within {ARRIVAL_S} s", self.connection))
+        self.finish(self._server.rejection(f"no hello within {ARRIVAL_S} s", self.connection))
 
 
 class PeerServer:
@@ -163,26 +163,26 @@ class PeerServer:
         """Stop listening and cut every stream and call. Idempotent."""
         await self._port.close()
 
-    def _begin(self, connection: Accepted, number: int, method: str) -> None:
+    def _begin(self, connection: InboundConnection, number: int, method: str) -> None:
         if method != SEND and method not in self._methods:
             unknown = Unimplemented(f"this node has no method {method[:NAME_SHOWN]}{PLACE}")
-            Answering(connection, number, UNKNOWN_METHOD, self.counts).finish(unknown)
-        elif (refusal := self._admit(method, connection)) is not None:
-            Answering(connection, number, method, self.counts).finish(refusal)
+            InboundCall(connection, number, UNKNOWN_METHOD, self.counts).finish(unknown)
+        elif (error := self._admit(method, connection)) is not None:
+            InboundCall(connection, number, method, self.counts).finish(error)
         elif method == SEND:
             _Stream(self, connection, number)
         else:
             Request(connection, number, self._methods[method], self.counts, self._port.spawn)
 
-    def _admit(self, method: str, connection: Accepted) -> RaftmqError | None:
+    def _admit(self, method: str, connection: InboundConnection) -> RaftmqError | None:
         """Read nothing of those who are no nodes: requests and frames are as large as records may be. A node that was
         removed may still ask who is there, as it does before it is added anew."""
         if problem := self._security.caller_problem(connection.names):
-            return self.refusal(problem, connection) if method == SEND else PermissionDenied(problem)
+            return self.rejection(problem, connection) if method == SEND else PermissionDenied(problem)
         nodes = [NodeId(node) for node in self._security.nodes_of(connection.names)]
         if nodes and method != IDENTIFY and all(map(self._has_removed, nodes)):
             removed = was_removed(min(nodes))
-            self.refusal(removed.message, connection)
+            self.rejection(removed.message, connection)
             return removed
         return None
 
@@ -193,7 +193,7 @@ class PeerServer:
         try:
             peer, channel = self._read_hello(first, stream.connection)
         except (HelloRefused, MalformedFrame) as error:
-            stream.finish(self.refusal(str(error), stream.connection))
+            stream.finish(self.rejection(str(error), stream.connection))
             return
         replica = ReplicaId(peer.node, peer.store)
         if peer.boot > self._boots.get(replica, 0):
@@ -213,7 +213,7 @@ class PeerServer:
             metadata[KEEPALIVE_METADATA] = "1"
         stream.begin(headers.pack(metadata.items()))
 
-    def _read_hello(self, first: bytes, connection: Accepted) -> tuple[PeerInfo, Channel]:
+    def _read_hello(self, first: bytes, connection: InboundConnection) -> tuple[PeerInfo, Channel]:
         message = parse_frame(first)
         if not message.HasField("hello"):
             raise HelloRefused("a stream begins with a hello")
@@ -244,7 +244,7 @@ class PeerServer:
         if peer.boot < newest:
             raise HelloRefused(f"boot {peer.boot} of node {peer.node} is over, it has said hello with {newest}")
 
-    def refusal(self, reason: str, connection: Accepted) -> RaftmqError:
+    def rejection(self, reason: str, connection: InboundConnection) -> RaftmqError:
         """For a stream, counted and logged."""
         self.stats.refused_streams += 1
         if reason not in self._reasons_logged and len(self._reasons_logged) < _REASONS_LOGGED_MAX:
@@ -277,7 +277,7 @@ class PeerServer:
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
-    def _check_caller(self, call: Answering, node: int, cluster_id: str | None = None) -> None:
+    def _check_caller(self, call: InboundCall, node: int, cluster_id: str | None = None) -> None:
         """Whoever has a certificate of the cluster's authority may connect; only a node may call, as itself, and
         (unless `cluster_id` is None) one of this cluster."""
         if problem := self._security.caller_problem(call.connection.names, node):
@@ -295,7 +295,7 @@ class PeerServer:
                 await call.answer_in_turn(part.SerializeToString())
 
     async def _fetch_snapshot(
-        self, request: peer_pb2.FetchSnapshotRequest, call: Answering
+        self, request: peer_pb2.FetchSnapshotRequest, call: InboundCall
     ) -> AsyncGenerator[peer_pb2.SnapshotPart, None]:
         self._check_caller(call, request.from_node, request.cluster_id)
         try:

@@ -10,11 +10,11 @@ from raftmq.core.records.membership import membership_from_proto, membership_to_
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import (
     Anchor,
-    SnapshotBase,
     SnapshotEnd,
     SnapshotEntries,
     SnapshotHead,
     SnapshotPart,
+    SnapshotSegment,
     SnapshotState,
     StateKind,
 )
@@ -28,7 +28,7 @@ def encode_part(part: SnapshotPart) -> peer_pb2.SnapshotPart:
     match part:
         case SnapshotHead():
             return peer_pb2.SnapshotPart(head=_encode_head(part))
-        case SnapshotBase(records):
+        case SnapshotSegment(records):
             kept = [peer_pb2.CompactedRecord(offset=offset, value=value) for offset, value in records]
             return peer_pb2.SnapshotPart(base=peer_pb2.SnapshotBase(records=kept))
         case SnapshotEntries(entries):
@@ -48,7 +48,7 @@ def decode_part(wire: peer_pb2.SnapshotPart) -> SnapshotPart:
             case "head":
                 return _decode_head(wire.head)
             case "base":
-                return SnapshotBase(tuple((Offset(record.offset), record.value) for record in wire.base.records))
+                return SnapshotSegment(tuple((Offset(record.offset), record.value) for record in wire.base.records))
             case "entries":
                 return SnapshotEntries(
                     tuple(decode_entry(entry.header, entry.payload) for entry in wire.entries.entries)

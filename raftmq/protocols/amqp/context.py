@@ -51,10 +51,10 @@ class Parts:
     ) -> None:
         self.limits = config.limits
         self.view = view
-        self.cluster = view.cluster
+        self.cluster = view.controller
         self.calls = calls
         self.call_counts = counts
-        self.leaders = LeaderWatch(view.host)
+        self.leaders = LeaderWatch(view.local_partitions)
         self.forward = forward
         self.is_connected = is_connected
         self.messages = dict.fromkeys(EVENTS, 0)

@@ -119,8 +119,8 @@ class Routes:
         reached = [topic if (place := place_of(topic)) is None else place[1] for topic in found.topics]
         by_headers = any(exchanges[step.exchange].kind is ExchangeKind.HEADERS for step in found.steps)
         declared = exchange_of(exchanges[name])
-        if found.refusal:
-            return Route((), refusal=found.refusal), by_headers
+        if found.rejection:
+            return Route((), refusal=found.rejection), by_headers
         return self._to(reached, is_internal=declared.internal, may_delay=declared.type == DELAYED), by_headers
 
     def _to(self, keys: Sequence[str], *, is_internal: bool = False, may_delay: bool = False) -> Route:

@@ -177,10 +177,10 @@ class Session:
     def pay_for_delivery(self, size: int) -> bool:
         """Whether the client is beyond its quota by that."""
         self._calls.quotas.answered(self._payer, _RECEIVE, size)
-        return self._calls.quotas.owes(self._payer, _RECEIVE)
+        return self._calls.quotas.is_throttled(self._payer, _RECEIVE)
 
     async def until_paid(self) -> None:
-        await self._calls.quotas.until_paid(self._payer, _RECEIVE)
+        await self._calls.quotas.wait_for_quota(self._payer, _RECEIVE)
 
 
 async def _raise(error: RaftmqError) -> None:

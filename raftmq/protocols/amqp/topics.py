@@ -81,7 +81,7 @@ class Topic(Outbox[_Item]):
             priority = min(asked, PRIORITY_MAX) if self._is_foreign else self.declared.priority(asked)
         ttl_ms = 0 if self._expires_at_once else envelope.ttl_ms
         if delay_ms or ttl_ms is not None:
-            due_ms = self._parts.view.host.wall_ms() + delay_ms
+            due_ms = self._parts.view.local_partitions.wall_ms() + delay_ms
             deliver_at_ms = due_ms if delay_ms else 0
             if ttl_ms is not None:
                 expires_at_ms = due_ms + (ttl_ms or (AT_ONCE_MS if delay_ms or self._has_consumers() else -AT_ONCE_MS))

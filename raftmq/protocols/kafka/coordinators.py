@@ -60,7 +60,7 @@ class FindCoordinatorHandler:
         self._kinds = {
             GROUP: _Kind(
                 GROUPS_TOPIC,
-                view.cluster.ensure_groups_topic,
+                view.controller.ensure_groups_topic,
                 "Groups.Heartbeat",
                 lambda name: groups_pb2.HeartbeatRequest(group=name),
                 coordinator_code,
@@ -68,7 +68,7 @@ class FindCoordinatorHandler:
             ),
             TRANSACTION: _Kind(
                 TRANSACTIONS_TOPIC,
-                view.cluster.ensure_transactions_topic,
+                view.controller.ensure_transactions_topic,
                 "Transactions.BeginTransaction",
                 lambda name: transactions_pb2.BeginTransactionRequest(id=name),
                 transaction_code,
@@ -95,12 +95,12 @@ class FindCoordinatorHandler:
             return _none(kind.bad_name, f"a name {GROUP_NAMES}")
         try:
             session.expect_allowed(kind.method, kind.request(name))
-            if kind.topic not in self._view.cluster.image.topics:
+            if kind.topic not in self._view.controller.image.topics:
                 await kind.ensure_topic(CREATE_WITHIN_MS)
         except RaftmqError as error:
             return _none(kind.code_of(error), error.message)
-        at = coordinated_at(self._view.cluster.image, kind.topic, name)
-        leader = None if at is None else self._view.host.leader_of(at)
+        at = coordinated_at(self._view.controller.image, kind.topic, name)
+        leader = None if at is None else self._view.local_partitions.leader_of(at)
         address = None if leader is None else self._address_of(leader[0])
         if leader is None or address is None:
             return _none(ErrorCode.COORDINATOR_NOT_AVAILABLE, "the coordinator is being elected")

@@ -87,7 +87,7 @@ class FetchHandler:
         self._view = view
 
     async def fetch(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
-        topics = self._view.cluster.image.topics
+        topics = self._view.controller.image.topics
         by_log = {
             topic.topic
             for topic in request.topics or ()

@@ -49,7 +49,7 @@ class GroupCoordinators:
 
     @property
     def image(self) -> MetadataImage:
-        return self._view.cluster.image
+        return self._view.controller.image
 
     def group_id(self, name: str) -> GroupId | None:
         """The Raft group that keeps the consumer group; None: there are no consumer groups at all yet."""
@@ -57,15 +57,15 @@ class GroupCoordinators:
 
     def leads(self, name: str) -> bool:
         at = self.group_id(name)
-        return at is not None and self._view.host.leads(at)
+        return at is not None and self._view.local_partitions.leads(at)
 
     def term(self, name: str) -> Term:
         """The term in which this node coordinates the group. Raises GroupError where another node does."""
         if not is_group_name(name):
             raise GroupError(ErrorCode.INVALID_GROUP_ID)
         at = self.group_id(name)
-        leader = None if at is None else self._view.host.leader_of(at)
-        if at is None or leader is None or not self._view.host.leads(at):
+        leader = None if at is None else self._view.local_partitions.leader_of(at)
+        if at is None or leader is None or not self._view.local_partitions.leads(at):
             raise GroupError(ErrorCode.NOT_COORDINATOR)
         return leader[1]
 

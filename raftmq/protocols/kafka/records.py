@@ -16,7 +16,7 @@ from raftmq.errors import DeadlineExceeded, KeyRequired, RaftmqError
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.net.fairness import in_turn
-from raftmq.node.replica.reading import Sight
+from raftmq.node.replica.reading import Visibility
 from raftmq.protocols.kafka.appends import Appends
 from raftmq.protocols.kafka.errors import ErrorCode, code_of, reading_code
 from raftmq.protocols.kafka.session import CALL_MS, Answer, Beginnings, Session
@@ -94,7 +94,7 @@ class RecordHandlers:
             if not any(record.headers for record in records):  # Kafka allows names that raftmq does not
                 produce.records.extend(records)
                 return
-        if self._view.cluster.image.cluster_version >= KAFKA:
+        if self._view.controller.image.cluster_version >= KAFKA:
             produce.batch.CopyFrom(batch)
             return
         _, raw = open_record_set(header, batch.records)
@@ -134,7 +134,11 @@ class RecordHandlers:
         by_log = has_time_of_append(found.settings.kafka_settings)
 
         async def read(offset: Offset, max_bytes: int) -> Sequence[BatchRow]:
-            return (await self._view.host.fetch(group, offset, max_bytes, 1, 0, Sight.ALL, is_traffic=False)).batches
+            return (
+                await self._view.local_partitions.fetch(
+                    group, offset, max_bytes, 1, 0, Visibility.ALL, is_traffic=False
+                )
+            ).batches
 
         start, end = Offset(bounds.log_start_offset), Offset(bounds.high_watermark)
         try:

@@ -46,7 +46,7 @@ class LoginHandlers:
             elif session.login is None:
                 await self._view.until_replayed(CallContext.starting(WAIT_MS, session.caller))
                 # A user who was added a moment ago, through another node, can sign in here at once.
-                await self._view.cluster.catch_up(CATCH_UP_MS)
+                await self._view.controller.catch_up(CATCH_UP_MS)
                 challenge, session.login = self._authenticator.begin(
                     session.mechanism, request.auth_bytes, session.host
                 )

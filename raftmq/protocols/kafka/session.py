@@ -74,7 +74,7 @@ class Session:
         A client that is beyond its quota waits.
         """
         payer = self._quota_client() if self.calls.quotas.active else ""
-        context = CallContext.starting(max(within_ms, 1), self.caller, patient=patient)
+        context = CallContext.starting(max(within_ms, 1), self.caller, wait_for_leader=patient)
         return await self.calls.call_for_client(self.counts, full_name(method), request, context, payer)
 
     def expect_allowed(self, method: str, request: Any) -> None:

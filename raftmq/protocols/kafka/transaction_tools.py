@@ -87,9 +87,9 @@ class TransactionToolHandlers:
 
     def _coordinated(self) -> Iterator[int]:
         """The partitions of the internal topic that this node leads."""
-        topic = self._view.cluster.image.topics.get(TRANSACTIONS_TOPIC)
+        topic = self._view.controller.image.topics.get(TRANSACTIONS_TOPIC)
         for partition in () if topic is None else topic.partitions:
-            if self._view.host.leads(partition.group):
+            if self._view.local_partitions.leads(partition.group):
                 yield partition.partition
 
     async def describe_transactions(self, request: SimpleNamespace, _version: int, session: Session) -> Answer:
@@ -138,7 +138,7 @@ class TransactionToolHandlers:
                     ProducerId(marker.producer_id), marker.producer_epoch, False, max(marker.coordinator_epoch, 0)
                 )
                 _log.warning("hanging transaction aborted", topic=topic, partition=index, producer=end.producer_id)
-                await self._view.host.end_transaction(group, end, END_WITHIN_MS)
+                await self._view.local_partitions.end_transaction(group, end, END_WITHIN_MS)
         except RaftmqError as error:
             return topic_code(error)
         return ErrorCode.NONE

@@ -59,7 +59,7 @@ class Call:
         is replaced. Raises RaftmqError."""
         parts, context = self.parts, CallContext.starting(within_ms, self.caller)
         answer = parts.calls.call_for_client(parts.call_counts, full_name(method), request, context, self.payer)
-        if group is None or parts.view.host.leads(group):
+        if group is None or parts.view.local_partitions.leads(group):
             return await answer
         return await parts.leaders.unless_replaced(group, answer)
 

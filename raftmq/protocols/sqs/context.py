@@ -23,10 +23,10 @@ class Parts:
     def __init__(self, config: ClusterConfig, view: MetadataView, calls: CallDispatcher, counts: CallCounts) -> None:
         self.config = config
         self.view = view
-        self.cluster = view.cluster
+        self.cluster = view.controller
         self.calls = calls
         self.call_counts = counts
-        self.leaders = LeaderWatch(view.host)
+        self.leaders = LeaderWatch(view.local_partitions)
         self.router = Router({})
         """Of the exchanges as they were when SNS last needed them."""
         self.turnstile = Turnstile(AT_ONCE)

@@ -66,7 +66,7 @@ async def start_message_move_task(call: Call, ask: Json) -> Json:
     counts = await counts_of(call, source)
     ends = await call.ask("Broker.ListOffsets", broker_pb2.ListOffsetsRequest(topic=source.name), only_group(source))
     move = Move(
-        id=records.new_id(), status="RUNNING", started_ms=call.parts.view.host.wall_ms(),
+        id=records.new_id(), status="RUNNING", started_ms=call.parts.view.local_partitions.wall_ms(),
         until=tuple(one.high_watermark for one in sorted(ends.partitions, key=lambda one: one.partition)),
         destination=destination, per_s=per_s, to_move=visible(counts), acked_before=_acked(counts),
     )  # fmt: skip
@@ -200,7 +200,11 @@ class Mover:
         source = queue_in(self._parts.cluster.image, name)
         if source is None or source.label.running is None:
             return None
-        return (source, source.label.running) if self._parts.view.host.leads(source.topic.partitions[0].group) else None
+        return (
+            (source, source.label.running)
+            if self._parts.view.local_partitions.leads(source.topic.partitions[0].group)
+            else None
+        )
 
     async def _carry_out(self, name: str, task: str) -> None:
         """Until it has ended, or it is another node's turn."""

@@ -28,7 +28,7 @@ PAGE_MAX = 1_000
 
 
 def _now_s(call: Call) -> int:
-    return call.parts.view.host.wall_ms() // 1000
+    return call.parts.view.local_partitions.wall_ms() // 1000
 
 
 # -- making and deleting -----------------------------------------------------------------------------------------------

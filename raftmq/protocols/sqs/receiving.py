@@ -96,7 +96,7 @@ def _give_back(parts: Parts, queue: Queue, request: queue_pb2.ReceiveRequest) ->
         await parts.turnstile.turn()
         release_unused(parts.calls, request, None)
 
-    if parts.calls.quotas.active or not parts.view.host.leads(queue.topic.partitions[0].group):
+    if parts.calls.quotas.active or not parts.view.local_partitions.leads(queue.topic.partitions[0].group):
         in_background(in_turn)
 
 
@@ -156,7 +156,7 @@ class Telling:
 
     def _system_attributes(self, message: queue_pb2.QueueMessage, headers: dict[str, bytes]) -> dict[str, str]:
         source = records.text_of(headers.get(records.SOURCE))
-        first_ms = message.first_delivery_time_ms or self._call.parts.view.host.wall_ms()
+        first_ms = message.first_delivery_time_ms or self._call.parts.view.local_partitions.wall_ms()
         found = {
             "SenderId": records.text_of(headers.get(records.SENDER)) or ACCOUNT,
             "SentTimestamp": str(message.append_time_ms),

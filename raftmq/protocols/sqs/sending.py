@@ -129,7 +129,7 @@ def outgoing(call: Call, queue: Queue, ask: Json) -> Outgoing:
         message.answer["MessageId"] = known_by = records.new_id()
         record.headers.add(name=records.ID, value=known_by.encode())
     if delay_s := queue.label.delay_s if delay_s is None else delay_s:
-        record.deliver_at_ms = call.parts.view.host.wall_ms() + delay_s * 1000
+        record.deliver_at_ms = call.parts.view.local_partitions.wall_ms() + delay_s * 1000
     return message
 
 

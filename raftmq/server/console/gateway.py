@@ -56,9 +56,9 @@ class Gateway:
 
     def calls(self) -> CallDispatcher:
         """Raises NotReady while the node starts."""
-        if self._observed.assembly is None or not self._observed.is_serving:
+        if self._observed.node_core is None or not self._observed.is_serving:
             raise NotReady("this node is still starting: try again in a moment")
-        return self._observed.assembly.calls
+        return self._observed.node_core.dispatcher
 
     def checked(self, page: Respond) -> Respond:
         """`page`, for what no other site has sent. An error is JSON, too: code, reason, message, field."""
@@ -68,7 +68,7 @@ class Gateway:
                 self._check_origin(request)
                 return await page(request)
             except RaftmqError as error:
-                answered = refusal(error)
+                answered = error_response(error)
                 if answered.status == HTTPStatus.UNAUTHORIZED and "Sec-Fetch-Site" not in request.headers:
                     # A program waits to be asked for its password. A browser would ask its user, beside the page.
                     answered.headers["WWW-Authenticate"] = ASK_TO_SIGN_IN
@@ -86,12 +86,12 @@ class Gateway:
         caller = await caller_of(request, self._observed)
         if not calls.admits(caller):
             calls.check(full, None, caller)
-        payer = caller.name or client_at(request.remote or "")
+        quota_principal = caller.name or client_at(request.remote or "")
         with Share(calls.budget, request.content_length or 0) as share:
             body = await read_body(request, BODY_BYTES_MAX, share.take)
             message = await self._parsed(body, method.request_class())
             context = CallContext.starting(CALL_MS, caller)
-            response = await calls.call_for_client(self._observed.counts, full, message, context, payer)
+            response = await calls.call_for_client(self._observed.counts, full, message, context, quota_principal)
         # Programs find each field there. The console's own pages ask often, and know what a missing one means.
         is_whole = request.headers.get("Prefer") != BRIEF
         text = json_format.MessageToJson(
@@ -153,7 +153,7 @@ def _parse(body: bytes, message: Message) -> Message:
         raise InvalidArgument(f"the body is no such request: {error}") from None
 
 
-def refusal(error: RaftmqError) -> web.Response:
+def error_response(error: RaftmqError) -> web.Response:
     fields: Mapping[str, object] = {
         "code": error.code,
         "reason": error.reason,

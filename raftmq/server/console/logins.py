@@ -11,7 +11,7 @@ from raftmq.common.auth.sessions import COOKIE_LIFETIME_S
 from raftmq.errors import InvalidArgument, RaftmqError, Unauthenticated
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.security.authorizer import full_name
-from raftmq.server.console.gateway import CALL_MS, Gateway, refusal
+from raftmq.server.console.gateway import CALL_MS, Gateway, error_response
 from raftmq.server.observe.http import read_body
 from raftmq.server.observe.observed import NodeParts
 from raftmq.server.observe.pages import NO_STORE
@@ -87,7 +87,7 @@ class Logins:
             error.message = (
                 f"this browser is logged out; a copy of its session counts until it expires: {error.message}"
             )
-            response = refusal(error)
+            response = error_response(error)
         _forget(response, name, request)
         return response
 

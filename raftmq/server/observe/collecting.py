@@ -41,14 +41,14 @@ def collect(observed: NodeParts) -> Readings:
     if observed.space is not None:
         readings.put(metrics.STORAGE_FLOOR, observed.space.floor)
         readings.put(metrics.STORAGE_LEVEL, observed.space.level)
-    if observed.assembly is not None:
-        _records(readings, observed.assembly, observed.config.cluster.limits.produce_memory_bytes)
-        _replicas(readings, observed.assembly, observed.lasting)
-        queues.collect(readings, observed.assembly, observed.lasting.outcomes)
-        _snapshots(readings, observed.assembly)
-        _cluster(readings, observed.assembly)
-        _groups(readings, observed.assembly)
-        open_ms = observed.assembly.transactions.open_ms()
+    if observed.node_core is not None:
+        _records(readings, observed.node_core, observed.config.cluster.limits.produce_memory_bytes)
+        _replicas(readings, observed.node_core, observed.counters)
+        queues.collect(readings, observed.node_core, observed.counters.outcomes)
+        _snapshots(readings, observed.node_core)
+        _cluster(readings, observed.node_core)
+        _groups(readings, observed.node_core)
+        open_ms = observed.node_core.transactions.open_ms()
         readings.put(metrics.TRANSACTIONS_OPEN, len(open_ms))
         readings.put(metrics.TRANSACTION_OLDEST, max(open_ms, default=0) / 1000)
     if observed.amqp is not None:
@@ -117,8 +117,8 @@ def _driver(readings: Readings, driver: Driver, busy_s: float) -> None:
 # -- records ---------------------------------------------------------------------------------------------------------
 
 
-def _records(readings: Readings, assembly: NodeCore, memory_limit: int) -> None:
-    traffic, image = assembly.host.traffic, assembly.controller.image
+def _records(readings: Readings, node_core: NodeCore, memory_limit: int) -> None:
+    traffic, image = node_core.local_partitions.traffic, node_core.controller.image
     produced = (metrics.PRODUCED_BATCHES, metrics.PRODUCED_RECORDS, metrics.PRODUCED_BYTES)
     fetched = (metrics.FETCHED_BATCHES, metrics.FETCHED_RECORDS, metrics.FETCHED_BYTES)
     for flows, names in ((traffic.produced, produced), (traffic.fetched, fetched)):
@@ -127,24 +127,24 @@ def _records(readings: Readings, assembly: NodeCore, memory_limit: int) -> None:
         for topic, flow in sorted(by_topic(flows, image).items()):  # a topic of a thousand partitions is one series
             for metric, value in zip(names, (flow.batches, flow.records, flow.bytes), strict=True):
                 readings.put(metric, value, topic)
-    for exchange, counts in assembly.routed.snapshot().items():
+    for exchange, counts in node_core.routed.snapshot().items():
         readings.put(metrics.EXCHANGE_PUBLISHED, counts.published, exchange)
         readings.put(metrics.EXCHANGE_UNROUTABLE, counts.unroutable, exchange)
         readings.put(metrics.EXCHANGE_APPENDED, counts.appended, exchange)
         readings.put(metrics.EXCHANGE_REFUSED, counts.refused, exchange)
     for stage, distribution in traffic.stages.items():
         readings.put(metrics.PRODUCE_LATENCY, distribution.spread(), stage)
-    _overflows(readings, assembly.host.backpressure.overflows, image)
-    budget = assembly.host.budget
+    _overflows(readings, node_core.local_partitions.backpressure.overflows, image)
+    budget = node_core.local_partitions.budget
     readings.put(metrics.MEMORY_USED, budget.used)
     readings.put(metrics.MEMORY_REFUSED, budget.refused)
     if budget.limit:
         readings.put(metrics.MEMORY_ALLOWED, budget.allowed)
-    for quota, count in sorted(assembly.calls.quotas.refused.items()):
+    for quota, count in sorted(node_core.dispatcher.quotas.refused.items()):
         readings.put(metrics.QUOTA_REFUSED, count, quota)
-    for quota, count in sorted(assembly.calls.quotas.delayed.items()):
+    for quota, count in sorted(node_core.dispatcher.quotas.delayed.items()):
         readings.put(metrics.QUOTA_DELAYED, count, quota)
-    readings.put(metrics.PRODUCE_MEMORY, assembly.host.held_bytes)
+    readings.put(metrics.PRODUCE_MEMORY, node_core.local_partitions.held_bytes)
     readings.put(metrics.PRODUCE_MEMORY_LIMIT, memory_limit)
 
 
@@ -163,32 +163,32 @@ def _overflows(readings: Readings, overflows: Overflows, image: MetadataImage) -
 # -- replicas and partitions -----------------------------------------------------------------------------------------
 
 
-def _replicas(readings: Readings, assembly: NodeCore, lasting: MonotonicCounters) -> None:
-    groups = assembly.replicas.groups.values()
+def _replicas(readings: Readings, node_core: NodeCore, counters: MonotonicCounters) -> None:
+    groups = node_core.replicas.groups.values()
     roles = Counter(group.node.role for group in groups)
     for role in Role:
         readings.put(metrics.REPLICAS, roles[role], role.value)
-    readings.put(metrics.REPLICAS_SUSPECT, sum(group.row.suspect for group in groups))
+    readings.put(metrics.REPLICAS_SUSPECT, sum(replica.row.suspect for replica in groups))
     readings.put(metrics.REPLICAS_HALTED, sum(group.halted is not None for group in groups))
-    lag = sum(group.node.commit_index - group.machine.applied_index for group in groups)
+    lag = sum(replica.node.commit_index - replica.machine.applied_index for replica in groups)
     readings.put(metrics.REPLICAS_APPLY_LAG, lag)
-    readings.put(metrics.NODE_LATENESS, assembly.replicas.heartbeats.lateness / 1000)
+    readings.put(metrics.NODE_LATENESS, node_core.replicas.heartbeats.lateness / 1000)
     readings.put(metrics.TAIL_CACHE, sum(group.tail.bytes for group in groups))
-    terms_refused = lasting.terms_refused.read({group.id: group.node.terms_refused for group in groups})
+    terms_refused = counters.terms_refused.read({group.id: group.node.terms_refused for group in groups})
     readings.put(metrics.TERMS_REFUSED, terms_refused)
-    readings.put(metrics.CLOCK_JUMPS, lasting.clock_jumps.read({group.id: group.clock_jumps for group in groups}))
-    seen = assembly.elections
+    readings.put(metrics.CLOCK_JUMPS, counters.clock_jumps.read({group.id: group.clock_jumps for group in groups}))
+    seen = node_core.elections
     readings.put(metrics.CAMPAIGNS, seen.campaigns)
     readings.put(metrics.ELECTIONS_WON, seen.won)
     readings.put(metrics.LEADERSHIPS_ENDED, seen.leaderships_ended)
     readings.put(metrics.REPLICA_HALTS, seen.halts)
     readings.put(metrics.REPLICA_RESTARTS, seen.started_over)
-    readings.put(metrics.REPLICAS_DAMAGED, sum(group.row.damaged is not None for group in groups))
-    _led(readings, assembly)
+    readings.put(metrics.REPLICAS_DAMAGED, sum(replica.row.damaged is not None for replica in groups))
+    _led(readings, node_core)
 
 
-def _snapshots(readings: Readings, assembly: NodeCore) -> None:
-    sent, received = assembly.snapshots.stats, assembly.received.stats
+def _snapshots(readings: Readings, node_core: NodeCore) -> None:
+    sent, received = node_core.snapshots.stats, node_core.received.stats
     for stats, steps, size, seconds in (
         (sent, metrics.SNAPSHOTS_SENT, metrics.SNAPSHOTS_SENT_BYTES, metrics.SNAPSHOTS_SENDING),
         (received, metrics.SNAPSHOTS_INSTALLED, metrics.SNAPSHOTS_RECEIVED_BYTES, metrics.SNAPSHOTS_INSTALLING),
@@ -199,24 +199,24 @@ def _snapshots(readings: Readings, assembly: NodeCore) -> None:
         readings.put(seconds, stats.seconds.spread())
 
 
-def _led(readings: Readings, assembly: NodeCore) -> None:
-    image = assembly.controller.image
+def _led(readings: Readings, node_core: NodeCore) -> None:
+    image = node_core.controller.image
     under_replicated = refusing = waiting = 0
-    for group in assembly.replicas.groups.values():
-        leadership = assembly.replicas.leadership(group.id)
-        described = _place(group.id, image)
+    for replica in node_core.replicas.groups.values():
+        leadership = node_core.replicas.leadership(replica.id)
+        described = _place(replica.id, image)
         if leadership is None or not leadership.current or described is None:
             continue
         topic, partition, min_in_sync = described
         in_sync = len(leadership.announced or ())
-        under_replicated += in_sync < len(group.voters())
+        under_replicated += in_sync < len(replica.voters())
         refusing += in_sync < min_in_sync
         waiting += len(leadership.pending_acks)
-        _partition(readings, group, leadership, topic, partition)
-        if group.id in image.groups and image.topics[topic].settings.depth:
-            read = assembly.host.replicas.maintenance.consumed_positions.lowest_unconsumed(group.id) or 0
-            low = max(read, group.machine.whole_from)
-            readings.put(metrics.PARTITION_DEPTH, max(0, group.end_offset - low), topic, partition)
+        _partition(readings, replica, leadership, topic, partition)
+        if replica.id in image.groups and image.topics[topic].settings.depth:
+            read = node_core.local_partitions.replicas.maintenance.consumed_positions.lowest_unconsumed(replica.id) or 0
+            low = max(read, replica.machine.whole_from)
+            readings.put(metrics.PARTITION_DEPTH, max(0, replica.end_offset - low), topic, partition)
     readings.put(metrics.PARTITIONS_UNDER_REPLICATED, under_replicated)
     readings.put(metrics.PARTITIONS_REFUSING, refusing)
     readings.put(metrics.PRODUCE_WAITING_BATCHES, waiting)
@@ -231,18 +231,18 @@ def _place(group: GroupId, image: MetadataImage) -> tuple[str, int, int] | None:
     return None if found is None else (found[0].name, found[1].partition, found[0].settings.min_in_sync_replicas)
 
 
-def _partition(readings: Readings, group: Replica, leadership: PartitionLeader, topic: str, partition: int) -> None:
-    node, machine = group.node, group.machine
-    readings.put(metrics.PARTITION_REPLICAS, len(group.voters()), topic, partition)
+def _partition(readings: Readings, replica: Replica, leadership: PartitionLeader, topic: str, partition: int) -> None:
+    node, machine = replica.node, replica.machine
+    readings.put(metrics.PARTITION_REPLICAS, len(replica.voters()), topic, partition)
     readings.put(metrics.PARTITION_IN_SYNC, len(leadership.announced or ()), topic, partition)
     readings.put(metrics.PARTITION_COMMIT_LAG, node.last_index - node.commit_index, topic, partition)
-    for member in sorted(node.membership.all - {group.me}):
+    for member in sorted(node.membership.all - {replica.me}):
         lag = max(0, node.last_index - node.match_index(member))
         readings.put(metrics.PARTITION_LAG, lag, topic, partition, member.node)
-    if group.id != CONTROLLER_GROUP:
+    if replica.id != CONTROLLER_GROUP:
         readings.put(metrics.PARTITION_LOG_START, machine.log_start_offset, topic, partition)
         readings.put(metrics.PARTITION_HIGH_WATERMARK, machine.next_offset, topic, partition)
-    if (base := group.folding.base) is not None:
+    if (base := replica.compaction_state.segment) is not None:
         readings.put(metrics.PARTITION_COMPACTED, base.before, topic, partition)
         readings.put(metrics.PARTITION_COMPACTED_BYTES, base.size, topic, partition)
 
@@ -250,30 +250,30 @@ def _partition(readings: Readings, group: Replica, leadership: PartitionLeader, 
 # -- the cluster -----------------------------------------------------------------------------------------------------
 
 
-def _cluster(readings: Readings, assembly: NodeCore) -> None:
-    image, leader = assembly.controller.image, assembly.controller.controller()
+def _cluster(readings: Readings, node_core: NodeCore) -> None:
+    image, leader = node_core.controller.image, node_core.controller.controller()
     readings.put(metrics.CONTROLLER_KNOWN, leader is not None)
-    readings.put(metrics.CONTROLLER_LEADER, assembly.host.leads(CONTROLLER_GROUP))
+    readings.put(metrics.CONTROLLER_LEADER, node_core.local_partitions.leads(CONTROLLER_GROUP))
     readings.put(metrics.METADATA_INDEX, image.version)
     fenced = sum(node.fenced for node in image.nodes.values())
     readings.put(metrics.CLUSTER_NODES, len(image.nodes) - fenced, "live")
     readings.put(metrics.CLUSTER_NODES, fenced, "fenced")
-    standing = assembly.controller.version_standing()
+    standing = node_core.controller.version_standing()
     readings.put(metrics.CLUSTER_VERSION, standing.version)
     readings.put(metrics.CLUSTER_VERSION_NEWEST, standing.newest)
     readings.put(metrics.CLUSTER_PARTITIONS, len(image.groups))
-    leaderless = sum(assembly.host.leader_of(group) is None for group in image.groups)
+    leaderless = sum(node_core.local_partitions.leader_of(group) is None for group in image.groups)
     readings.put(metrics.CLUSTER_LEADERLESS, leaderless)
     for node in sorted(image.nodes):
-        silence_ms = assembly.replicas.silence(node)
-        if node != assembly.me.node and silence_ms < SILENCE_MAX_MS:
+        silence_ms = node_core.replicas.silence(node)
+        if node != node_core.me.node and silence_ms < SILENCE_MAX_MS:
             readings.put(metrics.NODE_SILENCE, silence_ms / 1000, node)
 
 
-def _groups(readings: Readings, assembly: NodeCore) -> None:
-    for group in assembly.coordinator.led_groups()[:SERIES_MAX]:
+def _groups(readings: Readings, node_core: NodeCore) -> None:
+    for group in node_core.coordinator.led_groups()[:SERIES_MAX]:
         readings.put(metrics.GROUP_MEMBERS, len(group.members), group.name)
-    for name, topic, partition, lag in assembly.lag.known:
+    for name, topic, partition, lag in node_core.lag.known:
         readings.put(metrics.GROUP_LAG_RECORDS, lag.records, name, topic, partition)
         readings.put(metrics.GROUP_LAG, lag.age_ms / 1000, name, topic, partition)
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from raftmq.common.frozen import frozen
 from raftmq.node.interfaces import DiskLevel
 
-SYNC_PATIENCE_S = 10.0
+SYNC_TIMEOUT_S = 10.0
 """A write or sync that takes longer means that the disk hangs: nothing is acknowledged here meanwhile."""
 HALTED_NAMED = 3
 """The most halted replicas that a report names."""
@@ -93,7 +93,7 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
     known = state.controller is not None
     unknown = f"this node knows no leader of it{': ' if state.missing else ''}{state.missing}"
     yield "controller", known, f"led by node {state.controller}" if known else unknown
-    hangs = state.busy_s > SYNC_PATIENCE_S
+    hangs = state.busy_s > SYNC_TIMEOUT_S
     waits = f"are held back: {state.stalled}," if state.stalled else "the disk has not answered"
     yield "writes", not hangs, f"{waits} for {state.busy_s:.0f} s" if hangs else "come through"
     # A full disk is no reason to send clients away: they can still read, which may make room, and other nodes may have

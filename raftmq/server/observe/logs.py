@@ -38,7 +38,7 @@ PLACES_MAX = 10_000
 """The most partitions whose names are remembered, for lines that come after their topic was deleted."""
 Place = tuple[str, PartitionId]
 """A topic and its partition."""
-END_PATIENCE_S = 1.0
+END_TIMEOUT_S = 1.0
 """How long the process waits at its end for a sink that does not take the last lines."""
 
 
@@ -83,7 +83,7 @@ class LogSink:
         with self._changed:
             return self._changed.wait_for(lambda: not self._lines and not self._is_writing, timeout_s)
 
-    def close(self, timeout_s: float = END_PATIENCE_S) -> None:
+    def close(self, timeout_s: float = END_TIMEOUT_S) -> None:
         """Write the queued lines within `timeout_s`, and take no more lines. Idempotent."""
         self.flush(timeout_s)
         with self._changed:

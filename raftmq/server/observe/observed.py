@@ -38,7 +38,7 @@ class NodeParts:
     identity: StoreIdentity | None = None
     formation: Formation | None = None
     waiting: str = ""
-    assembly: NodeCore | None = None
+    node_core: NodeCore | None = None
     driver: Driver | None = None
     space: SpaceWatch | None = None
     transport: GrpcTransport | None = None
@@ -48,7 +48,7 @@ class NodeParts:
     is_serving: bool = False
     is_stopping: bool = False
     failure: str = ""
-    lasting: MonotonicCounters = field(default_factory=MonotonicCounters)
+    counters: MonotonicCounters = field(default_factory=MonotonicCounters)
 
     @property
     def busy_s(self) -> float:
@@ -57,18 +57,18 @@ class NodeParts:
         return 0.0 if since is None else time.monotonic() - since
 
     def state(self) -> NodeState:
-        controller = None if self.assembly is None else self.assembly.controller.controller()
+        controller = None if self.node_core is None else self.node_core.controller.controller()
         return NodeState(
             disk_open=self.identity is not None,
             formed=self.formation is not None,
             waiting=self.waiting,
-            replicas_open=self.assembly is not None,
+            replicas_open=self.node_core is not None,
             controller=None if controller is None else controller[0],
-            missing="" if self.assembly is None else self.assembly.missing,
+            missing="" if self.node_core is None else self.node_core.missing,
             serving=self.is_serving,
-            removed=self.assembly is not None and self.assembly.is_removed,
-            trouble="" if self.assembly is None else self.assembly.trouble,
-            halted=() if self.assembly is None else tuple(_halted(self.assembly)),
+            removed=self.node_core is not None and self.node_core.is_removed,
+            trouble="" if self.node_core is None else self.node_core.trouble,
+            halted=() if self.node_core is None else tuple(_halted(self.node_core)),
             stopping=self.is_stopping,
             failure=self.failure,
             busy_s=self.busy_s,
@@ -81,11 +81,11 @@ class NodeParts:
         return [f"{name}: {details}" for name, well, details in ready(self.state()).findings if not well]
 
 
-def _halted(assembly: NodeCore) -> Iterator[tuple[str, str]]:
+def _halted(node_core: NodeCore) -> Iterator[tuple[str, str]]:
     """Yield the names of halted replicas, and why they are halted."""
-    topics = assembly.controller.image.groups
-    is_given_up = bool(assembly.recovery.trouble)  # then all are halted, and no restart helps
-    for number, group in sorted(assembly.replicas.groups.items()):
+    topics = node_core.controller.image.groups
+    is_given_up = bool(node_core.recovery.trouble)  # then all are halted, and no restart helps
+    for number, group in sorted(node_core.replicas.groups.items()):
         if group.halted is not None and not is_given_up:
             topic, partition = topics.get(number, ("", 0))
             unnamed = "the cluster's metadata" if number == CONTROLLER_GROUP else f"group {number}"

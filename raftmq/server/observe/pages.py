@@ -64,20 +64,20 @@ class Pages:
         """`page`, for those who may see it."""
 
         async def respond(request: web.Request) -> web.Response:
-            refusal = await self._refusal(request)
-            if refusal is None:
-                if (caller := by_connection(request)).kind is CallerKind.USER and self._observed.assembly is not None:
+            error = await self._rejection(request)
+            if error is None:
+                if (caller := by_connection(request)).kind is CallerKind.USER and self._observed.node_core is not None:
                     # Where there are no permissions yet, this notes whom they would refuse.
-                    self._observed.assembly.calls.rehearse(DESCRIBE_CLUSTER, caller)
+                    self._observed.node_core.dispatcher.dry_run_acl(DESCRIBE_CLUSTER, caller)
                 return await page(request)
-            text = f"{refusal.message}\n"
-            if isinstance(refusal, Unauthenticated):
+            text = f"{error.message}\n"
+            if isinstance(error, Unauthenticated):
                 return web.Response(status=401, text=text, headers={"WWW-Authenticate": ASK_TO_SIGN_IN})
             return web.Response(status=403, text=text)
 
         return respond
 
-    async def _refusal(self, request: web.Request) -> RaftmqError | None:
+    async def _rejection(self, request: web.Request) -> RaftmqError | None:
         """Return why a visitor may not see all pages; None: the visitor may. Where there are permissions, they need
         ``cluster describe``; an administrator's certificate, or the node's own, is enough while the node starts."""
         permissions, caller = self._observed.config.cluster.permissions, by_connection(request)
@@ -87,12 +87,12 @@ class Pages:
             return PermissionDenied("this page is for those who show a certificate that the cluster accepts")
         if caller.name in permissions.administrators or shows_own_certificate(request, self._observed):
             return None
-        assembly = self._observed.assembly
+        node_core = self._observed.node_core
         try:
             caller = await caller_of(request, self._observed)
-            assert assembly is not None
-            assert assembly.calls.authorizer is not None, "there are permissions"
-            rights = assembly.calls.authorizer.permissions.rights(caller, Resource.CLUSTER, "")
+            assert node_core is not None
+            assert node_core.dispatcher.authorizer is not None, "there are permissions"
+            rights = node_core.dispatcher.authorizer.permissions.rights(caller, Resource.CLUSTER, "")
         except RaftmqError as error:
             return error
         if rights & Operation.DESCRIBE.value:
@@ -109,7 +109,7 @@ class Pages:
     async def _readyz(self, request: web.Request) -> web.Response:
         """Without the reasons, which name partitions and nodes, for those who may not see all pages."""
         report = health.ready(self._observed.state())
-        if await self._refusal(request) is None:
+        if await self._rejection(request) is None:
             return _response(report)
         text = "ok\n" if report.is_well else "not ok: the reasons are for those who may see /metrics\n"
         return web.Response(status=200 if report.is_well else 503, text=text, headers=NO_STORE)

@@ -23,18 +23,18 @@ Sums = Counter[tuple[str, ...]]
 """By the labels of a metric."""
 
 
-def collect(readings: Readings, assembly: NodeCore, outcomes: Outcomes) -> None:
+def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None:
     """Read all queue groups of this node. Must run on the event loop, between two entries: then all numbers of a group
     are of one moment. Costs microseconds for each group of a replica, however many records the group has."""
-    image, held = assembly.controller.image, 0
+    image, held = node_core.controller.image, 0
     records, offsets, breakers, violations = Sums(), Sums(), Sums(), Counter[Place]()
-    for group_id, replica in assembly.replicas.groups.items():
+    for group_id, replica in node_core.replicas.groups.items():
         machine = replica.machine
         if not isinstance(machine, PartitionMachine) or not machine.queues or group_id not in image.groups:
             continue
         topic, is_led = image.groups[group_id][0], replica.is_leader
         held += machine.queues.held.bytes if is_led else 0
-        log_tick = log_tick_now(replica, machine, assembly.queues.clock) if is_led else 0
+        log_tick = log_tick_now(replica, machine, node_core.queues.clock) if is_led else 0
         counted = {}
         for queue_id, group in machine.queues.groups.items():
             known = image.queue_groups.get(queue_id)

@@ -31,14 +31,14 @@ def shows_own_certificate(request: web.Request, observed: NodeParts) -> bool:
 
 async def caller_of(request: web.Request, observed: NodeParts) -> Caller:
     """Raises Unauthenticated where nothing counts of what is shown, and NotReady while the node starts."""
-    assembly = observed.assembly
-    if assembly is None:
+    node_core = observed.node_core
+    if node_core is None:
         raise NotReady("this node is still starting, and knows no users yet")
     address = request.remote or ""
     client_address.set(address)
     if observed.config.cluster.permissions is None:
         return by_connection(request)
-    authenticator = assembly.calls.authenticator
+    authenticator = node_core.dispatcher.authenticator
     session = request.cookies.get(session_cookie(request, authenticator.cluster_id))
     # The session comes first: a browser goes on sending a password that it was once asked for, also an old one.
     shown = [f"Bearer {session}" if session else "", request.headers.get("Authorization", "")]

@@ -44,7 +44,7 @@ from raftmq.testing.history.recording import Recorder, load
 DRAIN_SECONDS = 90.0
 """Longer than any delivery timeout: by then every send has its answer."""
 START_SECONDS = 60.0
-ATTEMPTS, ANEW_SECONDS = 3, 10.0
+ATTEMPTS, RESTART_SECONDS = 3, 10.0
 """So often, and for so long, it is tried to bring a cluster up whose nodes end at once."""
 MEASURED_AT_S = 1.9
 TOPIC_TIMEOUT_MS = 30_000
@@ -147,7 +147,7 @@ async def _come_up(
     experiment: Experiment, settings: Settings, means: Capabilities, view: View, stack: AsyncExitStack
 ) -> RunContext:
     """The cluster. It is tried again, on other ports, where a node ends at once: another process may have taken one."""
-    gives_up = asyncio.get_running_loop().time() + ANEW_SECONDS
+    gives_up = asyncio.get_running_loop().time() + RESTART_SECONDS
     apart, proxied = workloads.process_names(experiment.workloads), not means.why_no_proxies
     kafka = any(isinstance(plan, KafkaClients) for plan in experiment.workloads)
     amqp = any(isinstance(plan, AmqpClients) for plan in experiment.workloads)

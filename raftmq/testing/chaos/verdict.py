@@ -46,7 +46,7 @@ class Level(Enum):
 
 
 @frozen
-class Judged:
+class PropertyResult:
     """One property. ``wanted``: the experiment names it; others are shown, and count where they are violated."""
 
     name: str
@@ -67,7 +67,7 @@ class Verdict:
     level: Level
     reasons: tuple[str, ...]
     """Why it is not PASS."""
-    judged: tuple[Judged, ...] = ()
+    judged: tuple[PropertyResult, ...] = ()
     figures: dict[str, Any] = field(default_factory=dict)
     faults: tuple[dict[str, Any], ...] = ()
 
@@ -94,7 +94,9 @@ def judge(experiment: Experiment, events: History, faults: Sequence[dict[str, An
         empty += [f"{check.name}: {said}" for said in found.unclear[:1]]
         if wanted or found.count:
             said = check.statement + (f" Here: {promised[check.name]}." if check.name in promised else "")
-            judged.append(Judged(check.name, said, wanted, found.examined, found.count, tuple(found.violations)))
+            judged.append(
+                PropertyResult(check.name, said, wanted, found.examined, found.count, tuple(found.violations))
+            )
     broken = [f"{property_.name}: {property_.evidence[0]}" for property_ in judged if property_.violations]
     broken += wrong
     (empty if _is_strained(events) else broken).extend(events.late)
@@ -128,7 +130,7 @@ def judge_folder(folder: Path) -> tuple[Verdict, History]:
 
 
 def _shows_nothing(
-    experiment: Experiment, judged: Sequence[Judged], figures: dict[str, Any], faults: Sequence[dict[str, Any]]
+    experiment: Experiment, judged: Sequence[PropertyResult], figures: dict[str, Any], faults: Sequence[dict[str, Any]]
 ) -> list[str]:
     reasons = [
         f"{fault['name']}, at {fault['injected_s']:.1f} s, did not fire: {fault.get('error') or 'nothing shows it'}"

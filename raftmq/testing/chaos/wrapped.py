@@ -56,7 +56,7 @@ LOOK_S = 0.02
 """How often held frames are looked at."""
 
 
-class Disturbed:
+class FaultyReceiver:
     """Hands frames on to the node's own receiver, as the orders say: once, twice, later, again, or never."""
 
     def __init__(self, receiver: Receiver, cells: SharedCounters, rng: random.Random) -> None:
@@ -180,13 +180,13 @@ def install(cells: SharedCounters, rng: random.Random) -> None:
     """Put the layer around the receiver of every peer listener that is made from now on."""
     original: Callable[..., None] = PeerServer.__init__
     fetch = PeerServer._fetch_snapshot
-    layers: WeakKeyDictionary[PeerServer, Disturbed] = WeakKeyDictionary()
+    layers: WeakKeyDictionary[PeerServer, FaultyReceiver] = WeakKeyDictionary()
 
     def around(
         server: PeerServer, address: str, identity: PeerInfo, cluster_id: str, receiver: Receiver,
         forward_handler: ForwardHandler, identify_handler: IdentifyHandler, *rest: Any, **options: Any,
     ) -> None:  # fmt: skip
-        layer = layers[server] = Disturbed(receiver, cells, rng)
+        layer = layers[server] = FaultyReceiver(receiver, cells, rng)
         forward = layer.answers(forward_handler, lambda request: request.from_node)
         identify = layer.answers(identify_handler, lambda request: getattr(request, "from").node)  # a keyword in Python
         original(server, address, identity, cluster_id, layer, forward, identify, *rest, **options)
@@ -241,7 +241,7 @@ def die() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-class Deadly:
+class CrashInjector:
     """Goes around the writes and syncs of one store, on the one thread that makes them."""
 
     def __init__(self, cells: SharedCounters, die: Callable[[], None] = die) -> None:
@@ -284,7 +284,7 @@ class Deadly:
 
 def install_writes(cells: SharedCounters) -> None:
     """Put the layer around the store that this process opens."""
-    layer, write, sync = Deadly(cells), RocksStore.write, RocksStore.sync
+    layer, write, sync = CrashInjector(cells), RocksStore.write, RocksStore.sync
 
     def around_write(store: RocksStore, ops: Sequence[WriteOp]) -> None:
         layer.write(store, ops, lambda: write(store, ops))

@@ -83,15 +83,15 @@ class ResultPublisher:
         """Hand over. False: it has not happened, and the message is still held. What was asked of it before is asked
         again, now and then with other records."""
         known = self._made.get(message.token)
-        attempt = self._anew(message) if known is None or self._task.rng.random() < 0.3 else known
+        attempt = self._new_attempt(message) if known is None or self._task.rng.random() < 0.3 else known
         done = await self._ask(worker, attempt)
         if self._task.rng.random() < (0.02 if self._task.stopping() else 0.35):
             self._task.oracle.counts["publications repeated"] += 1
-            attempt = self._anew(message) if self._task.rng.random() < 0.3 else attempt
+            attempt = self._new_attempt(message) if self._task.rng.random() < 0.3 else attempt
             return await self._ask(worker, attempt) or done
         return done
 
-    def _anew(self, message: QueueMessage) -> _Attempt:
+    def _new_attempt(self, message: QueueMessage) -> _Attempt:
         made = self._made[message.token] = self._make([message])
         return made
 
@@ -102,7 +102,7 @@ class ResultPublisher:
         task.oracle.counts["publications of several messages"] += 1
         if task.rng.random() < (0.05 if task.stopping() else 0.5):
             task.oracle.counts["publications that overlap"] += 1
-            both = [attempt, self._anew(messages[0])]
+            both = [attempt, self._new_attempt(messages[0])]
             task.rng.shuffle(both)
             await asyncio.gather(*(self._ask(worker, attempt) for attempt in both))
             return attempt.sends[0].answer is Answer.OK

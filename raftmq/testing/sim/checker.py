@@ -15,7 +15,7 @@ from raftmq.core.raft.types import Role
 from raftmq.core.records.entry import LogEntry
 from raftmq.node.interfaces import Frame
 from raftmq.node.replica.replica import Replica
-from raftmq.testing.sim.invariants import Invariant, Sight, all_invariants
+from raftmq.testing.sim.invariants import Invariant, ReplicaObservation, all_invariants
 from raftmq.testing.sim.oracle import Operation, Oracle
 from raftmq.testing.sim.retaining import Histories
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
@@ -35,7 +35,7 @@ class Checker:
         self.oracle = Oracle(self.ended, clock)
         self._nodes = nodes
         self.histories = Histories()
-        self._sights: dict[tuple[int, GroupId], Sight] = {}
+        self._sights: dict[tuple[int, GroupId], ReplicaObservation] = {}
         self._halted: set[Replica] = set()
         self._turns = 0
         self.invariants = all_invariants(nodes, self.oracle, self.histories)
@@ -66,10 +66,10 @@ class Checker:
 
     def turned(self, process: NodeProcess, groups: set[GroupId]) -> None:
         self._turns += 1
-        assembly = process.assembly
-        if groups and assembly is not None and not process.node.is_put_back:
+        node_core = process.node_core
+        if groups and node_core is not None and not process.node.is_put_back:
             for group_id in sorted(groups):
-                group = assembly.replicas.group(group_id)
+                group = node_core.replicas.group(group_id)
                 if group is not None:
                     self._look(process, group)
         if self._turns % FULL_EVERY == 0:
@@ -97,39 +97,39 @@ class Checker:
         """Look at every replica of every process, touched or not."""
         for node in self._nodes.values():
             process = node.process
-            if process is None or process.assembly is None or node.is_put_back:
+            if process is None or process.node_core is None or node.is_put_back:
                 continue
-            for group in process.assembly.replicas.groups.values():
+            for group in process.node_core.replicas.groups.values():
                 self._look(process, group)
                 self._survey(process, group)
             for key in [key for key in self._sights if key[0] == node.number]:
-                if process.assembly.replicas.group(key[1]) is None:
+                if process.node_core.replicas.group(key[1]) is None:
                     del self._sights[key]
 
     # -- looking -----------------------------------------------------------------------------------------------------
 
-    def _look(self, process: NodeProcess, group: Replica) -> None:
+    def _look(self, process: NodeProcess, replica: Replica) -> None:
         if process.node.store.has_failed:
             return  # the process ends, and what it had not written is lost with it
-        if group.halted is not None:
-            self.require_running(process, group)
+        if replica.halted is not None:
+            self.require_running(process, replica)
             return
-        if group.is_out_of_service:
+        if replica.is_out_of_service:
             return  # between two generations: neither is what it is
-        key = process.number, group.id
+        key = process.number, replica.id
         before = self._sights.get(key)
-        shown = _shown(process, group)
-        if before is not None and before.group is group and before.shown == shown:
+        shown = _shown(process, replica)
+        if before is not None and before.group is replica and before.shown == shown:
             return
-        if before is None or before.group is not group:
-            sight = self._first(process, group)
-        elif before.generation != group.generation:
-            sight = self._installed(process, group, before)
+        if before is None or before.group is not replica:
+            sight = self._first(process, replica)
+        elif before.generation != replica.generation:
+            sight = self._installed(process, replica, before)
         else:
-            sight = Sight(process, group, before, before.chains, before.terms)
+            sight = ReplicaObservation(process, replica, before, before.chains, before.terms)
             self._compare(sight, before)
         sight.shown = shown
-        history = self.histories.of(group.id)
+        history = self.histories.of(replica.id)
         known = len(history.chains)
         history.note(sight.commit, lambda index: self._entry(sight, index))
         self._sights[key] = sight
@@ -137,64 +137,64 @@ class Checker:
         for invariant in self._asked["saw"]:
             invariant.saw(sight)
         sight.before = None  # one step back is enough
-        if known <= sight.commit and isinstance(group.machine, PartitionMachine):
+        if known <= sight.commit and isinstance(replica.machine, PartitionMachine):
             for index in range(known, sight.commit + 1):
                 for invariant in self._asked["committed"]:
                     invariant.committed(sight, history.entry(LogIndex(index)))
 
-    def _survey(self, process: NodeProcess, group: Replica) -> None:
-        sight = self._sights.get((process.number, group.id))
-        is_seen = sight is not None and sight.group is group and sight.generation == group.generation
-        if sight is None or not is_seen or process.node.store.has_failed or group.halted or group.is_out_of_service:
+    def _survey(self, process: NodeProcess, replica: Replica) -> None:
+        sight = self._sights.get((process.number, replica.id))
+        is_seen = sight is not None and sight.group is replica and sight.generation == replica.generation
+        if sight is None or not is_seen or process.node.store.has_failed or replica.halted or replica.is_out_of_service:
             return
         for invariant in self._asked["surveyed"]:
             invariant.surveyed(sight)
 
-    def require_running(self, process: NodeProcess, group: Replica) -> None:
+    def require_running(self, process: NodeProcess, replica: Replica) -> None:
         """A replica that halts does so for damage: there must have been some. Or its disk was given up."""
         if process.core.recovery.trouble:
             return
         if process.node.store.corrupted:
-            self._halted.add(group)
+            self._halted.add(replica)
             self.states["replicas halted over damage"] = len(self._halted)
             return
-        raise AssertionError(f"{process.name}: group {group.id} halted: {group.halted}")
+        raise AssertionError(f"{process.name}: group {replica.id} halted: {replica.halted}")
 
-    def _first(self, process: NodeProcess, group: Replica) -> Sight:
+    def _first(self, process: NodeProcess, replica: Replica) -> ReplicaObservation:
         """All of the log: what the disk had when the replica was opened, and what came since."""
-        stored = list(process.node.store.scan_headers(group.generation, group.row.raft_start))
-        start, last = group.row.raft_start, group.node.last_index
-        entries = [group.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
-        chains, terms = self.histories.of(group.id).before(group)
+        stored = list(process.node.store.scan_headers(replica.generation, replica.row.raft_start))
+        start, last = replica.row.raft_start, replica.node.last_index
+        entries = [replica.entry(LogIndex(index)) or stored[index - start] for index in range(start, last + 1)]
+        chains, terms = self.histories.of(replica.id).before(replica)
         chains += [entry.chain for entry in entries]
         terms += [entry.term for entry in entries]
-        return Sight(process, group, None, chains, terms, entries=tuple(entries))
+        return ReplicaObservation(process, replica, None, chains, terms, entries=tuple(entries))
 
-    def _installed(self, process: NodeProcess, group: Replica, before: Sight) -> Sight:
+    def _installed(self, process: NodeProcess, replica: Replica, before: ReplicaObservation) -> ReplicaObservation:
         """A snapshot took the place of the log."""
-        sight = self._first(process, group)
+        sight = self._first(process, replica)
         kept = min(before.last, sight.last)
         while sight.chains[kept] != before.chains[kept]:
             kept = LogIndex(kept - 1)
         sight.before, sight.kept = before, kept
         sight.entries = tuple(entry for entry in sight.entries if entry.index > kept)
         self.states["snapshots installed"] += 1
-        if process.core.orders[group.id] != group.node.term:
+        if process.core.orders[replica.id] != replica.node.term:
             self.states["snapshots installed under a leader change"] += 1
         return sight
 
-    def _entry(self, sight: Sight, index: LogIndex) -> LogEntry:
+    def _entry(self, sight: ReplicaObservation, index: LogIndex) -> LogEntry:
         """Of the log that was seen, payload and all."""
-        group = sight.group
-        if index < group.row.raft_start:
-            return self.histories.of(group.id).entry(index)
+        replica = sight.group
+        if index < replica.row.raft_start:
+            return self.histories.of(replica.id).entry(index)
         try:
-            return group.entry(index) or sight.process.node.store.peek(group.generation, index)
+            return replica.entry(index) or sight.process.node.store.peek(replica.generation, index)
         except IndexError:
-            where = f"group {group.id} on {group.me}"
+            where = f"group {replica.id} on {replica.me}"
             raise AssertionError(f"{where}: entry {index} was appended, and no round was made for it") from None
 
-    def _compare(self, sight: Sight, before: Sight) -> None:
+    def _compare(self, sight: ReplicaObservation, before: ReplicaObservation) -> None:
         """Find what is new in the log, by its chain."""
         group, chains, terms = sight.group, sight.chains, sight.terms
         kept = min(before.last, sight.last)
@@ -214,7 +214,7 @@ class Checker:
         chains += [entry.chain for entry in sight.entries]
         terms += [entry.term for entry in sight.entries]
 
-    def _count(self, sight: Sight, before: Sight | None) -> None:
+    def _count(self, sight: ReplicaObservation, before: ReplicaObservation | None) -> None:
         if sight.role is Role.LEADER and not sight.was_leader:
             self.states["leaders elected"] += 1
             if sight.last - 1 > sight.commit:
@@ -225,11 +225,21 @@ class Checker:
             self.states["trims applied"] += 1
 
 
-def _shown(process: NodeProcess, group: Replica) -> tuple[object, ...]:
+def _shown(process: NodeProcess, replica: Replica) -> tuple[object, ...]:
     """All that can be seen of a replica: what is equal here has not changed. The row is replaced when anything in it
     changes, and the state machine's state goes by the index that it has applied."""
-    node, machine = group.node, group.machine
+    node, machine = replica.node, replica.machine
     return (
-        node.role, node.term, node.last_index, node.commit_index, group.end_chain, group.generation, group.row, machine,
-        machine.applied_index, machine.log_start_offset, machine.next_offset, process.core.host.leader_of(group.id),
-    )  # fmt: skip
+        node.role,
+        node.term,
+        node.last_index,
+        node.commit_index,
+        replica.end_chain,
+        replica.generation,
+        replica.row,
+        machine,
+        machine.applied_index,
+        machine.log_start_offset,
+        machine.next_offset,
+        process.core.local_partitions.leader_of(replica.id),
+    )

@@ -17,7 +17,7 @@ from raftmq.v1 import broker_pb2
 
 
 @frozen
-class Way:
+class ReadMode:
     """How a reader asks."""
 
     any_replica: bool = False
@@ -29,7 +29,7 @@ class Way:
 
 
 WAYS = tuple(
-    Way(any_replica, plain, with_aborted and not plain, max_bytes)
+    ReadMode(any_replica, plain, with_aborted and not plain, max_bytes)
     for any_replica in (False, True)
     for plain, with_aborted in ((False, False), (True, False), (False, True))
     for max_bytes in (1, 300, 0)
@@ -53,7 +53,7 @@ class Answer(NamedTuple):
     start: int
 
 
-async def fetch(channel: SimChannel, partition: Partition, offset: int, way: Way, wait_ms: int = 0) -> Answer:
+async def fetch(channel: SimChannel, partition: Partition, offset: int, way: ReadMode, wait_ms: int = 0) -> Answer:
     """What is committed from `offset` on. Raises RaftmqError."""
     request = broker_pb2.FetchRequest(
         topic=partition.topic, partition=partition.number, offset=offset, max_bytes=way.max_bytes,
@@ -117,7 +117,7 @@ async def follow(task: Task, channels: Sequence[SimChannel], partition: Partitio
         await task.rest(rng.expovariate(1.0) * pause_ms / 1000)
 
 
-async def read_whole(channel: SimChannel, partition: Partition, way: Way) -> list[Found]:
+async def read_whole(channel: SimChannel, partition: Partition, way: ReadMode) -> list[Found]:
     """From the start to the end. No transaction is open any more. Raises RaftmqError."""
     at, found = 0, list[Found]()
     while True:

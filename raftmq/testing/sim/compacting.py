@@ -43,10 +43,10 @@ class CompactionPlan:
     in_transactions: bool = False
     """Records are written in transactions, of which some are aborted."""
 
-    def tune(self, assembly: NodeCore) -> None:
+    def tune(self, node_core: NodeCore) -> None:
         """Have a node that is about to start compact as soon as there is anything, whoever is away."""
-        assembly.replicas.maintenance.tune(trim_interval=self.look_ms, waited_for=self.look_ms, held_bytes_max=0)
-        assembly.replicas.maintenance.compactor.little_ms = 0
+        node_core.replicas.maintenance.tune(trim_interval=self.look_ms, waited_for=self.look_ms, held_bytes_max=0)
+        node_core.replicas.maintenance.compactor.little_ms = 0
 
 
 def draw_compaction(rng: Random, plan: Plan) -> CompactionPlan | None:
@@ -64,7 +64,7 @@ def draw_compaction(rng: Random, plan: Plan) -> CompactionPlan | None:
     )
 
 
-class Compacting:
+class CompactionWorkload:
     """The writer and the reader of one run."""
 
     def __init__(self, cluster: SimCluster, plan: CompactionPlan) -> None:
@@ -163,7 +163,7 @@ class Compacting:
     def end(self, limit: int) -> None:
         """Leaders decide nothing new. Wait until all replicas are as far as they are to be, then read all of it from
         each node, and as a table; either within `limit` microseconds. Raises NotWell."""
-        self._cluster.expect_well(limit, self._unfolded, "compaction does not end")
+        self._cluster.expect_well(limit, self._uncompacted, "compaction does not end")
         process, client = self._cluster.client("k-reads")
 
         async def read() -> None:
@@ -174,12 +174,14 @@ class Compacting:
 
         self._cluster.expect(limit, self._cluster.spawn(process, read()).done, "the compacted topic cannot be read")
 
-    def _unfolded(self) -> str:
+    def _uncompacted(self) -> str:
         group = self._cluster.checker.histories.metadata().topics[PRICES].partitions[0].group
-        for assembly in self._cluster.assemblies:
-            replica = assembly.replicas.group(group)
-            if replica is not None and (replica.folding.is_due(replica) or not replica.folding.is_settled):
-                return f"{replica.me} is at {replica.folding.base}"
+        for node_core in self._cluster.assemblies:
+            replica = node_core.replicas.group(group)
+            if replica is not None and (
+                replica.compaction_state.is_due(replica) or not replica.compaction_state.is_settled
+            ):
+                return f"{replica.me} is at {replica.compaction_state.segment}"
         return ""
 
     async def _whole(self, channel: SimChannel) -> list[Keyed]:

@@ -60,9 +60,9 @@ def install_points(node: int, power: bool, seed: int = 0, every: int = 1) -> Ite
     """Node `node` dies at each turn (or each `every`-th) that it takes while node 3, which was away until the others
     had trimmed what it lacks, is being brought back by a snapshot: from the end of its absence until its log begins
     where theirs do. Node 3 is the one that installs; one of the others sends, both go on trimming."""
-    away = Step(50_000, "isolate", int(2.5 * ELECTION_MS * 1000), (2, 0, 0))
+    down = Step(50_000, "isolate", int(2.5 * ELECTION_MS * 1000), (2, 0, 0))
     plan = replace(
-        small_plan(seed), safety=8 * ELECTION_MS * 1000, steps=[away],
+        small_plan(seed), safety=8 * ELECTION_MS * 1000, steps=[down],
         retention=RetentionPlan(size_bytes=200, trim_ms=20, part_bytes=1, bytes_per_s=4_000),
     )  # fmt: skip
     return _points(plan, node, die if power else kill, every, _is_returning)
@@ -73,13 +73,13 @@ def _is_returning(simulation: Simulation) -> bool:
     cluster = simulation.cluster
     groups = [
         group
-        for assembly in cluster.assemblies
-        for number, group in assembly.replicas.groups.items()
+        for node_core in cluster.assemblies
+        for number, group in node_core.replicas.groups.items()
         if number != CONTROLLER_GROUP
     ]
     if cluster.network.cuts or not len(cluster.assemblies) == len(groups) == len(cluster.nodes):
         return False
-    return groups[-1].node.last_index + 1 < max(group.row.raft_start for group in groups[:-1])
+    return groups[-1].node.last_index + 1 < max(replica.row.raft_start for replica in groups[:-1])
 
 
 def moves(happens: Happens, node: int, seed: int = 0, every: int = 1) -> Iterator[tuple[str, Result]]:
@@ -88,8 +88,8 @@ def moves(happens: Happens, node: int, seed: int = 0, every: int = 1) -> Iterato
     plan = replace(small_plan(seed), nodes=4, safety=10 * ELECTION_MS * 1000)
 
     def is_moving(simulation: Simulation) -> bool:
-        assembly = simulation.cluster.nodes[node].assembly
-        return assembly is not None and bool(assembly.controller.image.running())
+        node_core = simulation.cluster.nodes[node].node_core
+        return node_core is not None and bool(node_core.controller.image.running())
 
     return _points(plan, node, happens, every, is_moving, _move)
 

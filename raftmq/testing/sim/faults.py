@@ -1,4 +1,4 @@
-"""The faults of a run. Every fault begins at its step and mends itself when its time is over; ``mend`` ends all of
+"""The faults of a run. Every fault begins at its step and mends itself when its time is over; ``heal`` ends all of
 them.
 
 The promise has limits, and faults stay within them: disks lose what they synced one at a time, only where the loss goes
@@ -42,7 +42,7 @@ class Faults:
         self._agenda = cluster.agenda
         self._network = cluster.network
         self._rng = rng
-        self._mended = False
+        self._healed = False
         self._fast = cluster.network.conditions.latency
         self._does: dict[str, Callable[[Step], bool]] = {kind: getattr(self, f"_{kind}") for kind in KINDS}
 
@@ -51,13 +51,13 @@ class Faults:
             self._agenda.after(step.at, self._begin, step)
 
     def _begin(self, step: Step) -> None:
-        if not self._mended and self._does[step.kind](step):
+        if not self._healed and self._does[step.kind](step):
             self.fired[step.kind] += 1
             self._cluster.note("fault", f"{step.kind} {step.length} {step.picks}")
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Faults are over: links whole, clocks right, every process running."""
-        self._mended = True
+        self._healed = True
         self._network.heal_all()
         self._network.conditions.latency = self._fast
         unruly = self._network.conditions.is_unruly
@@ -87,7 +87,7 @@ class Faults:
 
     def _later(self, delay: int, call: Callable[..., None], *args: object) -> None:
         """Unless everything has been mended by then."""
-        self._agenda.after(delay, lambda: None if self._mended else call(*args))
+        self._agenda.after(delay, lambda: None if self._healed else call(*args))
 
     # -- choosing ----------------------------------------------------------------------------------------------------
 
@@ -111,8 +111,8 @@ class Faults:
         led = [
             (group, node)
             for node in self._nodes
-            if node.assembly is not None
-            for group in node.assembly.host.led_groups()
+            if node.node_core is not None
+            for group in node.node_core.local_partitions.led_groups()
         ]
         if pick % 4 == 0:
             led = [pair for pair in led if pair[0] == CONTROLLER_GROUP] or led
@@ -204,7 +204,7 @@ class Faults:
 
         def dies(moment: str) -> bool:
             nonlocal left
-            if moment != wanted or self._mended:
+            if moment != wanted or self._healed:
                 return False
             left -= 1
             if left >= 0:
@@ -274,8 +274,8 @@ class Faults:
         self._later(step.picks[1] * 4, self._cluster.start_again, node)
         if step.picks[2] & 8:
             # Those who are left decide together with the one that has forgotten something.
-            away = others[step.picks[2] % len(others)]
-            self._stop(away, Step(0, "kill", 4 * step.length, step.picks), power=False)
+            down = others[step.picks[2] % len(others)]
+            self._stop(down, Step(0, "kill", 4 * step.length, step.picks), power=False)
 
     def _corrupt_read(self, step: Step) -> bool:
         """What is read back next is not what was written: a replica halts over it until its process starts anew, a
@@ -494,12 +494,12 @@ class Faults:
         assemblies = self._cluster.assemblies
 
         def ordered(order: SnapshotFetch) -> None:
-            for assembly in assemblies:
-                assembly.ordered = lambda order: None
+            for node_core in assemblies:
+                node_core.ordered = lambda order: None
             self._later(1 + step.length // 8, self._orphan, step, order.group)
 
-        for assembly in assemblies:
-            assembly.ordered = ordered
+        for node_core in assemblies:
+            node_core.ordered = ordered
         return bool(assemblies)
 
     def _orphaned_end(self, step: Step) -> bool:
@@ -508,12 +508,12 @@ class Faults:
         assemblies = self._cluster.assemblies
 
         def decided(group: GroupId) -> None:
-            for assembly in assemblies:
-                assembly.decided = lambda group: None
+            for node_core in assemblies:
+                node_core.decided = lambda group: None
             self._later(1 + step.length // 16, self._orphan, step, group)
 
-        for assembly in assemblies:
-            assembly.decided = decided
+        for node_core in assemblies:
+            node_core.decided = decided
         return bool(assemblies)
 
     def _late_ends(self, step: Step) -> bool:
@@ -523,16 +523,18 @@ class Faults:
 
         def again(end: TransactionEnd) -> None:
             for node in self._cluster.serving(end.raft_group):
-                assert node.process is not None and node.assembly is not None  # noqa: PT018
+                assert node.process is not None and node.node_core is not None  # noqa: PT018
                 self._cluster.checker.states["ends of transactions that came late"] += 1
-                self._cluster.spawn(node.process, node.assembly.end_part(end, self._cluster.plan.election_ms))
+                self._cluster.spawn(node.process, node.node_core.end_part(end, self._cluster.plan.election_ms))
 
-        for assembly in assemblies:
-            assembly.told = lambda end: self._later(1 + rng.randrange(step.length), again, end)
+        for node_core in assemblies:
+            node_core.told = lambda end: self._later(1 + rng.randrange(step.length), again, end)
         return bool(assemblies)
 
     def _orphan(self, step: Step, group: GroupId) -> None:
-        leaders = [node for node in self._nodes if node.assembly is not None and node.assembly.host.leads(group)]
+        leaders = [
+            node for node in self._nodes if node.node_core is not None and node.node_core.local_partitions.leads(group)
+        ]
         for leader in leaders:
             if step.picks[0] % 6 < 4:
                 self._hand_over(leader, group)
@@ -543,19 +545,19 @@ class Faults:
 
     def _transfer(self, step: Step) -> bool:
         node = self._leader(step.picks[0])
-        if node is None or node.assembly is None:
+        if node is None or node.node_core is None:
             return False
-        led = node.assembly.host.led_groups()
+        led = node.node_core.local_partitions.led_groups()
         return self._hand_over(node, led[step.picks[1] % len(led)])
 
     def _hand_over(self, node: SimNode, group: GroupId) -> bool:
-        if node.assembly is None or node.process is None or node.process.is_paused:
+        if node.node_core is None or node.process is None or node.process.is_paused:
             return False
-        assembly = node.assembly
+        node_core = node.node_core
 
         def transfer() -> None:
             try:
-                assembly.host.transfer(group, None)
+                node_core.local_partitions.transfer(group, None)
             except RaftmqError as error:
                 self._cluster.note("fault", f"transfer refused {error.reason}")
 

@@ -67,11 +67,11 @@ class GroupPlan:
     """The internal topic exists when the faults begin."""
     lives: tuple[Life, ...]
 
-    def tune(self, assembly: NodeCore) -> None:
+    def tune(self, node_core: NodeCore) -> None:
         """Have a node that is about to start behave so."""
-        assembly.coordinator.grace_ms = self.grace_ms
-        assembly.controller.internal_partitions = self.partitions
-        upkeep = assembly.replicas.maintenance
+        node_core.coordinator.grace_ms = self.grace_ms
+        node_core.controller.internal_partitions = self.partitions
+        upkeep = node_core.replicas.maintenance
         upkeep.tune(
             trim_interval=self.trim_ms, reclaim_bytes=self.reclaim_bytes, waited_for=self.trim_ms, held_bytes_max=0
         )

@@ -160,7 +160,7 @@ class _Calls(CoordinatorCalls):
             self._ended(commits, Answer.UNKNOWN, "CANCELLED")
             raise
         doubtful = options["doubt"].is_there
-        refused = {f"{refusal.topic}/{refusal.partition}": refusal.error.reason for refusal in answer.refused}
+        refused = {f"{error.topic}/{error.partition}": error.error.reason for error in answer.refused}
         for commit in commits:
             if (reason := refused.get(commit.partition)) is None:
                 history.committed(commit, Answer.OK)
@@ -405,7 +405,7 @@ class Memberships:
             self._asked_to_leave.add(member.name)
             member.process.post(member.leave)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Faults are over: members that live stay. Those that share an instance id may all be gone in the end."""
         self.is_over = True
         for member in self.members:
@@ -470,8 +470,8 @@ class Memberships:
             for member in self.members
             if member.is_alive and member.consumer is not None
         }
-        if strangers := sorted(group.members.keys() - living.keys()):
-            return f"{strangers} are members, and do not live"
+        if unknown := sorted(group.members.keys() - living.keys()):
+            return f"{unknown} are members, and do not live"
         image = assemblies[0].controller.image
         for key in self.partitions:
             topic = image.topics[key.topic]
@@ -481,7 +481,9 @@ class Memberships:
             if owner is None or reads != [owner.member_id]:
                 return f"{key} is owned by {owner}, and read by {reads}"
             at = topic.partitions[key.number].group
-            ends = [each.replicas.groups[at].machine.next_offset for each in assemblies if each.host.leads(at)]
+            ends = [
+                each.replicas.groups[at].machine.next_offset for each in assemblies if each.local_partitions.leads(at)
+            ]
             known = group.offsets.get(position)
             if len(ends) != 1 or known is None or known.position.offset != ends[0]:
                 return f"{key}: {known} is committed, of {ends}"

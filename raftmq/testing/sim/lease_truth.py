@@ -29,7 +29,7 @@ from raftmq.core.partition.queues.settings import QueueSettings
 
 
 @dataclass(slots=True)
-class _Holding:
+class _HeldLease:
     lease: int
     deadline: int
     """Log tick."""
@@ -39,14 +39,14 @@ class _Holding:
     """Its end is no longer that of the others."""
 
 
-class Holdings:
+class HeldLeases:
     """Of one group in one partition."""
 
     def __init__(self) -> None:
         self.wrong: list[str] = []
         """Answers that cannot be."""
         self.counts: Counter[str] = Counter()
-        self._held: dict[int, _Holding] = {}
+        self._held: dict[int, _HeldLease] = {}
         self._first_ms: dict[int, int] = {}
         self._acked: set[int] = set()
 
@@ -73,7 +73,7 @@ class Holdings:
                 self._held.clear()
                 self._acked.clear()
 
-    def _holder(self, offset: int, tick: int) -> _Holding | None:
+    def _holder(self, offset: int, tick: int) -> _HeldLease | None:
         held = self._held.get(offset)
         return held if held is not None and held.deadline > tick else None
 
@@ -83,7 +83,7 @@ class Holdings:
                 self.wrong.append(f"offset {offset}: granted in lease {answer.lease} at tick {tick}, during {held}")
             if offset in self._acked:
                 self.wrong.append(f"offset {offset}: granted in lease {answer.lease}, and acknowledged before")
-            self._held[offset] = _Holding(answer.lease, tick + lease_ms, len(answer.offsets) == 1)
+            self._held[offset] = _HeldLease(answer.lease, tick + lease_ms, len(answer.offsets) == 1)
             if answer.attempt(offset) == 1:
                 self._first_ms[offset] = answer.wall_ms
             elif (told := answer.first_ms.get(offset, 0)) != self._first_ms[offset]:

@@ -44,16 +44,16 @@ class Members:
         """It has started, and is to belong to the cluster in the end."""
         self._going: SimNode | None = None
         """It is drained, and then removed for good."""
-        self._mending = False
+        self._healing = False
         self._does: dict[str, Callable[[Step], bool]] = {kind: getattr(self, f"_{kind}") for kind in MEMBER_KINDS}
 
     def schedule(self, steps: Sequence[Step]) -> None:
         for step in steps:
             self._cluster.agenda.after(step.at, self._begin, step)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Faults are over: what was drained is taken back, what was lost is repaired."""
-        self._mending = True
+        self._healing = True
         self._look_after()
 
     def unwell(self) -> str:
@@ -76,7 +76,7 @@ class Members:
     # -- what happens ------------------------------------------------------------------------------------------------
 
     def _begin(self, step: Step) -> None:
-        if not self._mending and self._does[step.kind](step):
+        if not self._healing and self._does[step.kind](step):
             self.fired[step.kind] += 1
             self._cluster.note("operator", f"{step.kind} {step.picks}")
 
@@ -172,11 +172,11 @@ class Members:
             elif self._lost is not None and not self._is_whole(image):
                 number = NodeId(self._lost.number)
                 self._operate(lambda operations: operations.repair_node(number, TIMEOUT_MS))
-            elif leaving and self._mending:
+            elif leaving and self._healing:
                 self._operate(lambda operations: operations.add_node(leaving[0], "", 0, TIMEOUT_MS))
             else:
-                self._lost, again = None, self._mending
-        elif image is not None and self._mending and self._lost is not None:
+                self._lost, again = None, self._healing
+        elif image is not None and self._healing and self._lost is not None:
             # What waits for the lost disk would wait for ever, and the node is not repaired before it is over.
             waiting = [known.id for known in image.running() if known.kind is not OperationKind.REPAIR_NODE]
             if waiting and not self._is_whole(image):
@@ -194,7 +194,7 @@ class Members:
             self._going = None
         elif known.leaving:
             self._operate(lambda operations: operations.remove_node(node, TIMEOUT_MS))
-        elif self._mending:
+        elif self._healing:
             self._going = None  # no other node could take what it holds
         else:
             self._operate(lambda operations: operations.drain_node(node, TIMEOUT_MS))

@@ -47,7 +47,7 @@ class Overload:
 
     def _newest_terms(self) -> dict[GroupId, Term]:
         terms: dict[GroupId, Term] = {}
-        for assembly in self._cluster.assemblies:
-            for group_id, group in assembly.replicas.groups.items():
+        for node_core in self._cluster.assemblies:
+            for group_id, group in node_core.replicas.groups.items():
                 terms[group_id] = max(group.node.term, terms.get(group_id, Term(0)))
         return terms

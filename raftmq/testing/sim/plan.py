@@ -118,22 +118,22 @@ class Plan:
     def partitions(self) -> list[Partition]:
         return [Partition(topic, number) for topic, count in sorted(self.topics.items()) for number in range(count)]
 
-    def tune(self, assembly: NodeCore) -> None:
+    def tune(self, node_core: NodeCore) -> None:
         """Have a node that is about to start behave so."""
-        truncation = assembly.controller.truncation
+        truncation = node_core.controller.truncation
         truncation.log_bytes_max, truncation.held_bytes_max = self.metadata_log_bytes, self.metadata_held_bytes
-        self.retention.tune(assembly)
+        self.retention.tune(node_core)
         if self.group is not None:
-            self.group.tune(assembly)
+            self.group.tune(node_core)
         if self.transactions is not None:
-            self.transactions.tune(assembly)
+            self.transactions.tune(node_core)
         if self.compaction is not None:
-            self.compaction.tune(assembly)
+            self.compaction.tune(node_core)
         if self.pairs is not None:
-            self.pairs.tune(assembly)
+            self.pairs.tune(node_core)
         if LETTERS in self.topics:
-            assembly.dead_letters.interval_s = self.election_ms / 2000
-            assembly.dead_letters.limit_ms = self.election_ms // 2
+            node_core.dead_letters.interval_s = self.election_ms / 2000
+            node_core.dead_letters.limit_ms = self.election_ms // 2
 
 
 def draw(seed: int) -> Plan:
@@ -335,19 +335,19 @@ def _outlive(rng: Random, plan: Plan) -> None:
     )
     plan.producers = [replace(producer, pause_ms=20.0) for producer in plan.producers]
     plan.min_in_sync = 0
-    away = Step(
+    down = Step(
         rng.randrange(election // 2),
         rng.choice(("isolate", "kill", "power")),
         int(rng.uniform(1.5, 2.5) * election),
         _picks(rng),
     )
-    back = away.at + away.length
+    back = down.at + down.length
     plan.safety = max(plan.safety, back + 2 * election + 1_000_000)
     orphaned = [
         Step(back + part * 250_000, "orphaned_install", rng.randrange(election), _picks(rng)) for part in range(4)
     ]
     others = [step for step in plan.steps if step.at > back or step.kind in MEMBER_KINDS]
-    plan.steps = [*others, away, *orphaned]
+    plan.steps = [*others, down, *orphaned]
 
 
 def _picks(rng: Random) -> tuple[int, int, int]:

@@ -114,15 +114,15 @@ class Cluster:
 
     def _leads(self, number: int, topic: str, partition: int) -> bool:
         process = self._cluster.nodes[number].process
-        if process is None or process.assembly is None or process.is_paused:
+        if process is None or process.node_core is None or process.is_paused:
             return False
         group = CONTROLLER_GROUP
         if topic:
-            record = process.assembly.controller.image.topics.get(topic)
+            record = process.node_core.controller.image.topics.get(topic)
             if record is None:
                 return False
             group = GroupId(record.partitions[partition].group)
-        replica = process.assembly.replicas.group(group)
+        replica = process.node_core.replicas.group(group)
         return replica is not None and replica.can_serve()
 
     def isolate(self, node: int) -> None:

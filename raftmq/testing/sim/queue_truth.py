@@ -47,7 +47,7 @@ from raftmq.core.records.batch import VERDICTS_VERSION
 from raftmq.core.records.entry import LogEntry
 from raftmq.node.broker.queues.letter_copies import PREFIX
 from raftmq.testing.history.history import ENDED, FOREIGN, Left, Outcome, Queue
-from raftmq.testing.sim.lease_truth import Holdings
+from raftmq.testing.sim.lease_truth import HeldLeases
 from raftmq.testing.sim.oracle import Partition
 from raftmq.testing.sim.queueing import QueuePlan
 from raftmq.testing.sim.retaining import stored
@@ -144,7 +144,7 @@ class Group:
     """Messages that went though they may not, and how."""
     parked_in: dict[int, Term] = field(default_factory=dict)
     """By offset: when it was parked last."""
-    holdings: Holdings = field(default_factory=Holdings)
+    holdings: HeldLeases = field(default_factory=HeldLeases)
     acked_late: set[int] = field(default_factory=set)
     """Messages that were acknowledged by a token of an earlier life."""
     overtaken: dict[int, int] = field(default_factory=dict)

@@ -18,7 +18,7 @@ from raftmq.testing.sim import queueing
 from raftmq.testing.sim.oracle import Answer
 from raftmq.testing.sim.queue_truth import judged, letters_in, lives
 from raftmq.testing.sim.queueing import LETTERS, QueuePlan, WorkerFault
-from raftmq.testing.sim.retaining import FOR_EVER
+from raftmq.testing.sim.retaining import FOREVER
 from raftmq.testing.sim.workload import Task, until_done
 from raftmq.testing.sim.world.network import Cut
 from raftmq.testing.sim.world.process import WALL_START_MS, Process
@@ -122,7 +122,7 @@ class QueueWorkers:
 
     # -- the liveness phase ------------------------------------------------------------------------------------------
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Faults of workers are over, workers make no mistakes, and every group has some."""
         self._is_over = True
         for process, task, _, _ in self._workers:
@@ -170,9 +170,9 @@ class QueueWorkers:
     def rest(self) -> None:
         """Leaders are to trim no more for queues that are done with their records; what is due next may still come."""
         trim_ms = self._cluster.plan.retention.trim_ms
-        if self._plans and trim_ms < FOR_EVER:
+        if self._plans and trim_ms < FOREVER:
             for node in self._cluster.nodes.values():
-                node.core.replicas.maintenance.tune(trim_interval=FOR_EVER)
+                node.core.replicas.maintenance.tune(trim_interval=FOREVER)
             self._cluster.run(2_000 * trim_ms)
 
     # -- the settlement ----------------------------------------------------------------------------------------------
@@ -192,12 +192,12 @@ class QueueWorkers:
             final.lives.queues.update(lives(outcome.history, outcome.groups))
         final.depth = plan.depth
         overflows = [
-            process.assembly.host.backpressure.overflows
+            process.node_core.local_partitions.backpressure.overflows
             for process in self._cluster.processes
-            if process.assembly is not None
+            if process.node_core is not None
         ]
         final.refused = sum(sum(overflow.refused.values()) for overflow in overflows)
-        final.calls_refused = self._cluster.network.refusals[QueueFull.reason]
+        final.calls_refused = self._cluster.network.rejections[QueueFull.reason]
         final.dropped = sum(sum(overflow.dropped.values()) for overflow in overflows)
         if drops:
             checker.states["records dropped for newer ones"] += final.dropped
@@ -233,9 +233,9 @@ class QueueWorkers:
     def _leading(self, group_id: GroupId) -> tuple[PartitionMachine, int] | None:
         """The state of the partition's leader, and its wall stamp of now."""
         for node in self._cluster.serving(group_id):
-            group = node.core.replicas.groups[group_id]
-            if isinstance(group.machine, PartitionMachine):
-                return group.machine, group.stamp(node.clock.tick(), node.clock.wall_ms())[1]
+            replica = node.core.replicas.groups[group_id]
+            if isinstance(replica.machine, PartitionMachine):
+                return replica.machine, replica.stamp(node.clock.tick(), node.clock.wall_ms())[1]
         return None
 
 

@@ -67,7 +67,7 @@ class QueuePlan:
     """What a message takes, on average."""
     session_ms: int
     """How long a worker works until it starts anew."""
-    patience_ms: int
+    timeout_ms: int
     """How long a settlement is tried."""
     tending: tuple[str, ...]
     """What operators do to this group."""
@@ -128,7 +128,7 @@ def _draw(rng: Random, topic: str, group: str, election_ms: int, keys: int, spec
         hands=rng.choice((1, 1, 3)),
         work_ms=rng.choice((2.0, 10.0, 30.0)),
         session_ms=int(election_ms * rng.choice((0.7, 2.0))) + 100,
-        patience_ms=int(election_ms * rng.choice((0.5, 2.0))) + 100,
+        timeout_ms=int(election_ms * rng.choice((0.5, 2.0))) + 100,
         tending=tuple(kind for kind in TENDING if rng.random() < 0.35),
         keys=keys,
         special=special,
@@ -262,7 +262,7 @@ class Worker:
             try:
                 async with task.client.queue(
                     plan.topic, plan.group, worker=name, prefetch=max(plan.prefetch, hands),
-                    unavailable_timeout_ms=plan.patience_ms, key_run_max=plan.key_run_max,
+                    unavailable_timeout_ms=plan.timeout_ms, key_run_max=plan.key_run_max,
                 ) as worker:  # fmt: skip
                     try:
                         await self._session(worker, hands)

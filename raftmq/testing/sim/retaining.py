@@ -30,7 +30,7 @@ from raftmq.v1 import types_pb2
 if TYPE_CHECKING:
     from raftmq.node.replica.replica import Replica
 
-FOR_EVER = 1 << 40
+FOREVER = 1 << 40
 
 
 @frozen
@@ -40,7 +40,7 @@ class RetentionPlan:
     size_bytes: int = 0
     """Of the topics of the run; 0: they keep everything."""
     age_ms: int = 0
-    trim_ms: int = FOR_EVER
+    trim_ms: int = FOREVER
     """How often leaders ask what may go."""
     waited_for_ms: int = 0
     """How long a silent replica holds entries back, and how much of them."""
@@ -53,12 +53,12 @@ class RetentionPlan:
         """Anything is ever removed."""
         return bool(self.size_bytes or self.age_ms)
 
-    def tune(self, assembly: NodeCore) -> None:
+    def tune(self, node_core: NodeCore) -> None:
         """Have a node that is about to start behave so."""
-        if self.trim_ms < FOR_EVER:
-            upkeep = assembly.replicas.maintenance
+        if self.trim_ms < FOREVER:
+            upkeep = node_core.replicas.maintenance
             upkeep.tune(trim_interval=self.trim_ms, waited_for=self.waited_for_ms, held_bytes_max=self.held_bytes)
-            assembly.snapshots.part_bytes = self.part_bytes
+            node_core.snapshots.part_bytes = self.part_bytes
 
 
 def draw_retention(rng: Random, election_ms: int) -> RetentionPlan:
@@ -94,15 +94,15 @@ class History:
             self.chains.append(found.chain)
             self.terms.append(found.term)
 
-    def before(self, group: Replica) -> tuple[list[bytes], list[Term]]:
-        """Chains and terms of what the log of `group` has lost. Raises AssertionError where that is not what was
+    def before(self, replica: Replica) -> tuple[list[bytes], list[Term]]:
+        """Chains and terms of what the log of `replica` has lost. Raises AssertionError where that is not what was
         committed."""
-        start = group.row.raft_start
-        assert start <= len(self.chains), f"group {group.id} begins at {start}, {len(self.chains) - 1} were committed"
+        start = replica.row.raft_start
+        assert start <= len(self.chains), f"group {replica.id} begins at {start}, {len(self.chains) - 1} were committed"
         chains, terms = self.chains[:start], self.terms[:start]
-        anchor = group.row.anchor
+        anchor = replica.row.anchor
         assert (chains[-1], terms[-1]) == (anchor.chain, anchor.term), (
-            f"group {group.id} on {group.me} begins at {start} after another entry than was committed"
+            f"group {replica.id} on {replica.me} begins at {start} after another entry than was committed"
         )
         return chains, terms
 

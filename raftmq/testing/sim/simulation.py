@@ -24,7 +24,7 @@ from raftmq.core.raft.types import Role
 from raftmq.errors import OverflowDropped
 from raftmq.node.interfaces import StorageError
 from raftmq.testing.sim import workload
-from raftmq.testing.sim.compacting import Compacting
+from raftmq.testing.sim.compacting import CompactionWorkload
 from raftmq.testing.sim.faults import Faults
 from raftmq.testing.sim.groups import Memberships
 from raftmq.testing.sim.invariants import Final, Violated
@@ -43,10 +43,10 @@ from raftmq.testing.sim.stub_clients import (
     churn_bindings,
     publish,
 )
-from raftmq.testing.sim.transactions import Transacting
+from raftmq.testing.sim.transactions import TransactionWorkload
 from raftmq.testing.sim.workload import Task
 from raftmq.testing.sim.world.client import SimChannel
-from raftmq.testing.sim.world.cluster import Failure, NotWell, SimCluster
+from raftmq.testing.sim.world.cluster import Failure, RecoveryTimeout, SimCluster
 from raftmq.testing.sim.world.process import Process
 
 FORM_MICROS = 60_000_000
@@ -118,10 +118,10 @@ def finish(simulation: Simulation) -> Result:
     cluster = simulation.cluster
     states = cluster.checker.states + cluster.checker.oracle.counts
     states += cluster.network.transfers
-    assemblies = [process.assembly for process in cluster.processes if process.assembly is not None]
-    states["snapshots resumed"] += sum(assembly.resumed for assembly in assemblies)
-    states["damaged replicas started over"] += sum(assembly.started_over for assembly in assemblies)
-    for reason, refused in cluster.network.refusals.items():
+    assemblies = [process.node_core for process in cluster.processes if process.node_core is not None]
+    states["snapshots resumed"] += sum(node_core.resumed for node_core in assemblies)
+    states["damaged replicas started over"] += sum(node_core.started_over for node_core in assemblies)
+    for reason, refused in cluster.network.rejections.items():
         states[f"call {reason}"] = refused
     states["catch-ups from disk"] = sum(driver.catch_ups for driver in cluster.drivers)
     result = Result(
@@ -147,7 +147,7 @@ def _describe(found: BaseException, simulation: Simulation) -> tuple[str, str]:
         violation = first_violation(simulation.cluster.checker.oracle.history())
         if violation:
             return violation, f"{simulation.phase}\n{text}\n{simulation.cluster.describe()}"
-    if not isinstance(cause, (Violated, NotWell)):
+    if not isinstance(cause, (Violated, RecoveryTimeout)):
         frames = traceback.extract_tb(cause.__traceback__)
         where = f" ({frames[-1].name} in {frames[-1].filename.rsplit('/', 1)[-1]})" if frames else ""
         text = f"{type(cause).__name__}: {text}{where}"
@@ -168,8 +168,8 @@ class Simulation:
         self.workforce = QueueWorkers(self.cluster)
         self.cluster.storage_failed = self.faults.storage_failed
         self.memberships = None if plan.group is None else Memberships(self.cluster, plan.group)
-        self.transacting = None if plan.transactions is None else Transacting(self.cluster, plan.transactions)
-        self.compacting = None if plan.compaction is None else Compacting(self.cluster, plan.compaction)
+        self.transacting = None if plan.transactions is None else TransactionWorkload(self.cluster, plan.transactions)
+        self.compacting = None if plan.compaction is None else CompactionWorkload(self.cluster, plan.compaction)
         self.pairs = None if plan.pairs is None else PairRun.of(self.cluster, plan.pairs)
         self._tasks: list[tuple[Process, Task]] = []
         self._running: list[asyncio.Task[None]] = []
@@ -250,13 +250,13 @@ class Simulation:
     def _liveness(self) -> None:
         self.phase = "liveness"
         plan, cluster = self.plan, self.cluster
-        self.faults.mend()
-        self.members.mend()
+        self.faults.heal()
+        self.members.heal()
         if self.memberships is not None:
-            self.memberships.mend()
+            self.memberships.heal()
         if self.transacting is not None:
-            self.transacting.mend()
-        self.workforce.mend()
+            self.transacting.heal()
+        self.workforce.heal()
         for process, task in self._tasks:
             process.post(task.end)
         if self.pairs is not None:
@@ -267,7 +267,7 @@ class Simulation:
             process.post(asking.cancel)  # a consumer waits for records until it is stopped
         longest = max((producer.delivery_ms for producer in plan.producers), default=0) * 1000 + 20_000_000
         cluster.expect(longest, lambda: all(task.done() for task in self._running), "clients did not come to an end")
-        self._write_anew()
+        self._rewrite()
         cluster.expect_well(limit, self._unwell, "not well after the last write")
         if self.memberships is not None:
             self.memberships.end(limit + 20_000_000)
@@ -283,26 +283,26 @@ class Simulation:
         groups: set[int] = {CONTROLLER_GROUP}
         versions = set()
         for number, node in self.cluster.nodes.items():
-            assembly = node.assembly
-            if assembly is None:
+            node_core = node.node_core
+            if node_core is None:
                 return f"node {number} does not run"
-            image = assembly.controller.image
+            image = node_core.controller.image
             versions.add(image.version)
             if sorted(image.nodes) != list(self.cluster.nodes) or any(n.fenced for n in image.nodes.values()):
                 return f"node {number} knows of a node that is fenced, or does not know one"
             groups |= set(image.groups)
-            for group_id, group in assembly.replicas.groups.items():
-                raft = group.node
-                if raft.role is Role.LEADER and group.can_serve():
+            for group_id, replica in node_core.replicas.groups.items():
+                raft = replica.node
+                if raft.role is Role.LEADER and replica.can_serve():
                     leaders[group_id] = number
                 where = f"group {group_id} on node {number}"
                 if raft.status().suspect:
                     return f"{where} is suspect"
-                if not raft.last_index == raft.persisted_index == raft.commit_index == group.machine.applied_index:
+                if not raft.last_index == raft.persisted_index == raft.commit_index == replica.machine.applied_index:
                     return (
                         f"{where}: last {raft.last_index} persisted {raft.persisted_index} commit {raft.commit_index}"
                     )
-                end = group.end_chain, raft.last_index
+                end = replica.end_chain, raft.last_index
                 if ends.setdefault(group_id, end) != end:
                     return f"{where} differs from another replica"
         if unwell := self.members.unwell():
@@ -312,7 +312,7 @@ class Simulation:
         missing = sorted(groups - leaders.keys())
         return f"groups {missing} have no leader" if missing else ""
 
-    def _write_anew(self) -> None:
+    def _rewrite(self) -> None:
         process, client = self.cluster.client("last")
         task = self._task(process, client, "last", 7)
 
@@ -347,8 +347,8 @@ class Simulation:
 
         # A write that was to fail may have been one of the last.
         cluster.expect_well(60_000_000, self._unwell, "not well after the last clients")
-        for assembly in cluster.assemblies:
-            assembly.keep_everything()  # what is read now is judged as a whole
+        for node_core in cluster.assemblies:
+            node_core.keep_everything()  # what is read now is judged as a whole
         self.workforce.rest()
         cluster.expect_well(60_000_000, self._unwell, "not well before the final read")  # a trim may be under way still
         cluster.expect(60_000_000, cluster.spawn(process, read()).done, "the final read does not end")
@@ -363,7 +363,7 @@ class Simulation:
         cluster.checker.full()
         pending = [send for send in oracle.sends.values() if send.answer is Answer.PENDING]
         if pending:
-            raise NotWell(f"{len(pending)} sends were never answered, the first is {pending[0].value!r}")
+            raise RecoveryTimeout(f"{len(pending)} sends were never answered, the first is {pending[0].value!r}")
         for invariant in cluster.checker.invariants:
             invariant.final(final)
 
@@ -372,14 +372,14 @@ class Simulation:
         for node in final.nodes:
             topics = node.core.controller.image.topics
             for key in self.plan.partitions:
-                group = node.core.replicas.group(topics[key.topic].partitions[key.number].group)
-                if group is not None:
-                    history = self.cluster.checker.histories.of(group.id)
-                    start, last = group.row.raft_start, group.node.last_index
-                    stored = node.store.read_entries(group.generation, start, last, 1 << 40)
+                replica = node.core.replicas.group(topics[key.topic].partitions[key.number].group)
+                if replica is not None:
+                    history = self.cluster.checker.histories.of(replica.id)
+                    start, last = replica.row.raft_start, replica.node.last_index
+                    stored = node.store.read_entries(replica.generation, start, last, 1 << 40)
                     removed = [history.entry(LogIndex(index)) for index in range(1, start)]
                     final.logs.setdefault(key, []).append(removed + stored)
-                    final.starts[key] = group.machine.log_start_offset
+                    final.starts[key] = replica.machine.log_start_offset
         for key, start_offset in final.starts.items():
             read = final.read[key]
             before = min([start_offset, *(offset for offset, _, _ in read[:1])])  # read, then removed: it was read

@@ -74,9 +74,9 @@ class TransactionPlan:
     lease_ms: int = 0
     """Of the queue whose messages they acknowledge: see ``billing``. 0: they only write."""
 
-    def tune(self, assembly: NodeCore) -> None:
+    def tune(self, node_core: NodeCore) -> None:
         """Have a node that is about to start behave so."""
-        assembly.controller.internal_partitions = self.coordinators
+        node_core.controller.internal_partitions = self.coordinators
 
 
 def draw_transactions(rng: Random, plan: Plan) -> TransactionPlan | None:

@@ -34,21 +34,21 @@ from raftmq.testing.sim.world.client import SimChannel
 from raftmq.v1 import broker_pb2, transactions_pb2, types_pb2
 
 if TYPE_CHECKING:
-    from raftmq.testing.sim.transactions import Transacting
+    from raftmq.testing.sim.transactions import TransactionWorkload
     from raftmq.testing.sim.world.cluster import SimCluster
 
-PATIENCE_S = 3.0
+TIMEOUT_S = 3.0
 """For one call, however often it is made; at the end of the run there is no limit."""
 
 
-class Impatient(Exception):
+class CallTimedOut(Exception):
     """Nobody has answered for long. Whether the call counted is not known."""
 
 
 class User:
     """One process."""
 
-    def __init__(self, run: Transacting, life: UserLife, name: str) -> None:
+    def __init__(self, run: TransactionWorkload, life: UserLife, name: str) -> None:
         self.life = life
         self.name = name
         self.is_leaving = False
@@ -106,7 +106,7 @@ class User:
                 before = None
                 if not self.life.fights:
                     return
-            except Impatient:
+            except CallTimedOut:
                 self._history.counts["users out of patience"] += 1
             except RaftmqError as error:
                 self._history.counts[f"users {error.reason}"] += 1
@@ -121,7 +121,7 @@ class User:
                 for partition in range(self._partitions):
                     await self._write(unit, transaction, partition)
                 await self._end(unit, transaction, commit=True)
-            except Impatient:
+            except CallTimedOut:
                 continue
             return
 
@@ -130,10 +130,10 @@ class User:
         self._past.clear()
         for _ in range(self._rng.choice((0, 1, 2))):
             unit = self._unit(transaction, ", fenced")
-            with suppress(Impatient, RaftmqError):  # some partitions may have yet to hear of it
+            with suppress(CallTimedOut, RaftmqError):  # some partitions may have yet to hear of it
                 await self._write(unit, transaction, self._rng.randrange(self._partitions))
                 self._history.counts["writes after a fence"] += 1
-            with suppress(Impatient, RaftmqError):
+            with suppress(CallTimedOut, RaftmqError):
                 await self._end(unit, transaction, commit=True)
                 raise AssertionError(f"T3 fencing: {unit.name} was fenced, and is committed")
 
@@ -198,14 +198,14 @@ class User:
                 await asyncio.sleep(plan.limit_ms * rng.uniform(0.5, 1.5) / 1000)
         except FencedProducer:
             raise
-        except (Impatient, RaftmqError) as error:
+        except (CallTimedOut, RaftmqError) as error:
             if rng.random() < 0.3 or (self.life.keeps_epoch and not self._enlisted):
                 raise  # what is open is aborted when the id is taken over
             # Some do not care: what was not acknowledged may be there, or not.
-            return await self._end(unit, transaction, commit=isinstance(error, Impatient) and rng.random() < 0.3)
+            return await self._end(unit, transaction, commit=isinstance(error, CallTimedOut) and rng.random() < 0.3)
         if self.life.keeps_epoch and not self._enlisted:
             if not within:
-                raise Impatient
+                raise CallTimedOut
             return transaction  # by the older protocol there is nothing to end
         return await self._end(unit, transaction, commit=rng.random() < plan.commits)
 
@@ -282,7 +282,7 @@ class User:
             if error.outcome is Outcome.NOT_APPLIED:
                 self._history.aborted(unit)
             raise
-        except Impatient:
+        except CallTimedOut:
             if not commit or self._rng.random() < 0.5:
                 raise
             return await self._change_mind(unit, request)
@@ -347,9 +347,9 @@ class User:
                 if isinstance(error, UnknownTransaction) or not (error.retriable or isinstance(error, NotFound)):
                     raise with_outcome(error, Outcome.UNKNOWN if is_doubtful else error.outcome) from None
                 if is_doubtful and not again:
-                    raise Impatient from None
-            if asyncio.get_running_loop().time() - began > PATIENCE_S and not self._run.is_over:
-                raise Impatient
+                    raise CallTimedOut from None
+            if asyncio.get_running_loop().time() - began > TIMEOUT_S and not self._run.is_over:
+                raise CallTimedOut
             await asyncio.sleep(self._rng.uniform(0.002, 0.05))
 
     async def _repeat(self, select: Callable[[Any], Any], request: Any, partition: int | None = None) -> Any:

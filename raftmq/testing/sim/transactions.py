@@ -12,7 +12,7 @@ from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.errors import RaftmqError
 from raftmq.testing.sim.billing import Biller, create_queue
-from raftmq.testing.sim.committed_reading import WAYS, Found, Way, follow, read_whole
+from raftmq.testing.sim.committed_reading import WAYS, Found, ReadMode, follow, read_whole
 from raftmq.testing.sim.oracle import Partition, named
 from raftmq.testing.sim.transaction_history import TransactionHistory
 from raftmq.testing.sim.transaction_plan import ORDERS, TransactionPlan, UserLife
@@ -25,7 +25,7 @@ from raftmq.testing.sim.world.process import Process
 FAST_CLOCKS = ("clock_rate", "clock_jump")
 
 
-class Transacting:
+class TransactionWorkload:
     """All users of transactional ids of one run, and their readers."""
 
     def __init__(self, cluster: SimCluster, plan: TransactionPlan) -> None:
@@ -98,7 +98,7 @@ class Transacting:
         else:
             user.process.post(user.leave)
 
-    def mend(self) -> None:
+    def heal(self) -> None:
         """Faults are over: everybody comes to an end."""
         self.is_over = True
         for user in self._users:
@@ -131,8 +131,8 @@ class Transacting:
         image = self.cluster.assemblies[0].controller.image
         topics = [image.topics[name] for name in (ORDERS, TRANSACTIONS_TOPIC, GROUPS_TOPIC) if name in image.topics]
         for group in [partition.group for topic in topics for partition in topic.partitions]:
-            for assembly in self.cluster.assemblies:
-                replica = assembly.replicas.group(group)
+            for node_core in self.cluster.assemblies:
+                replica = node_core.replicas.group(group)
                 machine = None if replica is None else replica.machine
                 if isinstance(machine, PartitionMachine) and machine.last_stable_offset < machine.next_offset:
                     return f"group {group}: readers end at {machine.last_stable_offset} of {machine.next_offset}"
@@ -164,7 +164,7 @@ class Transacting:
             partition: [(record[0], record[1], record[2]) for record in records] for partition, records in found.items()
         }
 
-    async def _until_read(self, channel: SimChannel, partition: Partition, way: Way) -> list[Found]:
+    async def _until_read(self, channel: SimChannel, partition: Partition, way: ReadMode) -> list[Found]:
         while True:
             try:
                 return await read_whole(channel, partition, way)

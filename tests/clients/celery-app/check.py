@@ -16,7 +16,7 @@ from celery import chord, group
 from celery.exceptions import TaskRevokedError
 from tasks import TRACES, add, app, note, now, stuck_at_first, third_time, total
 
-PATIENCE_S = 200
+TIMEOUT_S = 200
 COUNT = 300
 ALONE = ("--pool", "solo", "--without-mingle", "--without-gossip")
 
@@ -46,7 +46,7 @@ def worker(name, *options):
 
 
 def until(condition):
-    end = time.monotonic() + PATIENCE_S
+    end = time.monotonic() + TIMEOUT_S
     while not (found := condition()):
         assert time.monotonic() < end, "it does not happen"
         time.sleep(0.05)
@@ -60,9 +60,9 @@ def traces():
 def results():
     with worker("only", *ALONE):
         return {
-            "sum": add.delay(2, 3).get(PATIENCE_S),
-            "retries": third_time.delay().get(PATIENCE_S),
-            "group": group(add.s(n, n) for n in range(5))().get(PATIENCE_S),
+            "sum": add.delay(2, 3).get(TIMEOUT_S),
+            "retries": third_time.delay().get(TIMEOUT_S),
+            "group": group(add.s(n, n) for n in range(5))().get(TIMEOUT_S),
         }
 
 
@@ -77,25 +77,25 @@ def control():
             receiver.capture(limit=None)
 
     threading.Thread(target=listen, daemon=True).start()
-    assert listening.wait(PATIENCE_S)
+    assert listening.wait(TIMEOUT_S)
     with worker("first"), worker("second"):
         until(lambda: len(app.control.ping(timeout=2, limit=2)) == 2)
-        third_time.delay().get(PATIENCE_S)
+        third_time.delay().get(TIMEOUT_S)
         began = time.time()
-        waited_s = now.apply_async(countdown=2).get(PATIENCE_S) - began
+        waited_s = now.apply_async(countdown=2).get(TIMEOUT_S) - began
         late = add.apply_async((1, 1), countdown=10)
         inspect = app.control.inspect(timeout=5, limit=2)
         until(lambda: late.id in str(inspect.scheduled()))
         late.revoke()
         with suppress(TaskRevokedError):
-            late.get(PATIENCE_S)
+            late.get(TIMEOUT_S)
         until(lambda: {"task-sent", "task-started", "task-succeeded", "task-retried", "task-revoked"} <= events)
         return {"waited_s": waited_s, "revoked": late.state, "events": sorted(events)}
 
 
 def chords():
     with worker("only"):
-        return chord(add.s(n, n) for n in range(20))(total.s()).get(PATIENCE_S)
+        return chord(add.s(n, n) for n in range(20))(total.s()).get(TIMEOUT_S)
 
 
 def killed_worker():
@@ -103,12 +103,12 @@ def killed_worker():
         called = [stuck_at_first.delay(name) for name in "ab"] + [add.delay(n, 1) for n in range(10)]
         until(lambda: len(traces()) == 2)
     with worker("heir"):
-        return [one.get(PATIENCE_S) for one in called]
+        return [one.get(TIMEOUT_S) for one in called]
 
 
 def killed_node(kill):
     with worker("only"):
-        add.delay(1, 1).get(PATIENCE_S)
+        add.delay(1, 1).get(TIMEOUT_S)
         for number in range(COUNT):
             if number == COUNT // 2:
                 subprocess.run(kill, shell=True, check=True)
@@ -123,11 +123,11 @@ def delay_queues():
     with worker("only", *ALONE):
         until(lambda: app.control.ping(timeout=0.2, limit=1))
         started_s = time.time() - began
-        now.delay().get(PATIENCE_S)
+        now.delay().get(TIMEOUT_S)
         began = time.time()
         late = now.apply_async(countdown=5)
         held = app.control.inspect(timeout=5, limit=1).scheduled()
-        return {"started_s": started_s, "waited_s": late.get(PATIENCE_S) - began, "held": held["only@here"]}
+        return {"started_s": started_s, "waited_s": late.get(TIMEOUT_S) - began, "held": held["only@here"]}
 
 
 print(json.dumps(globals()[sys.argv[1]](*sys.argv[2:])), flush=True)

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftmq.common.auth import audit
-from raftmq.common.auth.audit import FILE, REFUSALS_PER_S, AuditEvent, AuditLog, client_address
+from raftmq.common.auth.audit import DENIALS_PER_S, FILE, AuditEvent, AuditLog, client_address
 from raftmq.common.auth.callers import ANONYMOUS, Caller
 
 BEGAN = datetime(2026, 12, 21, 10, 22, 51, 123_000, tzinfo=UTC)
@@ -32,7 +32,7 @@ def lines(folder: Path, name: str = FILE) -> list[dict[str, Any]]:
     return [json.loads(line) for line in (folder / name).read_text().splitlines()]
 
 
-def refusal(caller: str, resource: str = "topic orders") -> AuditEvent:
+def rejection(caller: str, resource: str = "topic orders") -> AuditEvent:
     return AuditEvent(Caller.user(caller), "Broker.Produce", [resource], "PERMISSION_DENIED")
 
 
@@ -62,7 +62,7 @@ def test_a_wrong_password_has_the_address_that_the_login_names(tmp_path: Path, c
 
 def test_no_name_forges_a_line(tmp_path: Path, clock: Clock) -> None:
     log = AuditLog(tmp_path, 1, now=clock)
-    log.refused(refusal("billing", 'topic a"}\n{"caller": "admin"}\u2028' + "x" * 1_000))
+    log.refused(rejection("billing", 'topic a"}\n{"caller": "admin"}\u2028' + "x" * 1_000))
     log.close()
     (line,) = lines(tmp_path)
     assert line["caller"] == "billing"
@@ -72,14 +72,14 @@ def test_no_name_forges_a_line(tmp_path: Path, clock: Clock) -> None:
 def test_a_flood_of_refusals_becomes_a_few_lines(tmp_path: Path, clock: Clock) -> None:
     log = AuditLog(tmp_path, 1, now=clock)
     for _ in range(1_000):
-        log.refused(refusal("billing"))
-    log.refused(refusal("other"))
+        log.refused(rejection("billing"))
+    log.refused(rejection("other"))
     clock.now += timedelta(seconds=1)
-    log.refused(refusal("billing"))
+    log.refused(rejection("billing"))
     log.close()
     found = lines(tmp_path)
-    assert [line["caller"] for line in found] == ["billing"] * REFUSALS_PER_S + ["other", "billing"]
-    assert sum(line.get("refusals_left_out", 0) for line in found) == 1_000 - REFUSALS_PER_S
+    assert [line["caller"] for line in found] == ["billing"] * DENIALS_PER_S + ["other", "billing"]
+    assert sum(line.get("refusals_left_out", 0) for line in found) == 1_000 - DENIALS_PER_S
 
 
 def test_old_files_are_replaced(tmp_path: Path, clock: Clock, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,7 +87,7 @@ def test_old_files_are_replaced(tmp_path: Path, clock: Clock, monkeypatch: pytes
     monkeypatch.setattr(audit, "FILES", 3)
     log = AuditLog(tmp_path, 1, now=clock)
     for number in range(100):
-        log.changed(refusal(str(number)))
+        log.changed(rejection(str(number)))
     log.close()
     assert sorted(path.name for path in tmp_path.iterdir()) == [FILE, f"{FILE}.1", f"{FILE}.2"]
     assert lines(tmp_path)[-1]["caller"] == "99"
@@ -98,6 +98,6 @@ def test_a_disk_that_takes_nothing_harms_nobody(
     tmp_path: Path, clock: Clock, capfd: pytest.CaptureFixture[str]
 ) -> None:
     log = AuditLog(tmp_path / "missing", 1, clock)
-    log.changed(refusal("billing"))
+    log.changed(rejection("billing"))
     log.close()
     assert capfd.readouterr() == ("", "")

@@ -180,12 +180,12 @@ async def test_a_password_with_each_call_is_hashed_once(cluster: Cluster, monkey
 async def test_an_unknown_user_is_refused_like_a_wrong_password(cluster: Cluster) -> None:
     node, told = cluster.node(), set()
     for user, password in (("billing", "wrong"), ("nobody", "wrong")):
-        with pytest.raises(Unauthenticated) as refusal:
+        with pytest.raises(Unauthenticated) as error:
             sign_in(node, user, password)
-        told.add(str(refusal.value))
-        with pytest.raises(Unauthenticated) as refusal:
+        told.add(str(error.value))
+        with pytest.raises(Unauthenticated) as error:
             await name(node, basic(f"{user}:{password}"))
-        told.add(str(refusal.value))
+        told.add(str(error.value))
     assert len(told) == 1
 
 

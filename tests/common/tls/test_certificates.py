@@ -67,9 +67,9 @@ def test_what_is_wrong_with_a_key_or_certificate_is_said_with_its_file(authority
         "it expired on": expired,
     }
     for said, pems in cases.items():
-        with pytest.raises(CertificateError, match=said) as refusal:
+        with pytest.raises(CertificateError, match=said) as error:
             check_pair(pems, "a.pem", "a.key")
-        assert "a.pem" in str(refusal.value) or "a.key" in str(refusal.value)
+        assert "a.pem" in str(error.value) or "a.key" in str(error.value)
 
 
 def test_a_node_refuses_the_certificate_of_another(authority: Authority, tmp_path: Path) -> None:

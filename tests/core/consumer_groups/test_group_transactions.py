@@ -113,8 +113,8 @@ def test_members_are_checked_when_they_commit_and_the_end_asks_nobody() -> None:
     log.do(joining("a"))
     assert isinstance(log.refused(commit(1, 3, (0, 9), member="b", generation=1)), UnknownMember)
     assert isinstance(log.refused(commit(1, 3, (0, 9))), GroupNotEmpty)
-    (stranger,) = log.do(commit(1, 3, (9, 1), member="a", generation=1))
-    assert isinstance(stranger, StaleMember)
+    (outsider,) = log.do(commit(1, 3, (9, 1), member="a", generation=1))
+    assert isinstance(outsider, StaleMember)
     assert not log.group.pending
     log.do(commit(1, 3, (0, 9), member="a", generation=1))
     log.do(Expire("a", "silent"))
@@ -127,9 +127,9 @@ def test_in_a_transaction_offsets_only_grow_unless_the_member_says_so() -> None:
     log = Log()
     log.do(commit(0, 0, (0, 5)))
     for offset, is_fine in ((4, False), (8, True), (7, False), (8, True)):
-        (refusal,) = log.do(commit(1, 3, (0, offset)))
-        assert (refusal is None) is is_fine
-        assert is_fine or isinstance(refusal, PreconditionFailed)
+        (error,) = log.do(commit(1, 3, (0, offset)))
+        assert (error is None) is is_fine
+        assert is_fine or isinstance(error, PreconditionFailed)
     log.do(replace(commit(1, 3, (0, 2)), rewind=True))
     log.do(end(1, 4))
     assert committed(log) == {0: 2}
@@ -254,10 +254,10 @@ class Model:
             case "commit":
                 sent = commit(producer, self.epochs.get(producer, 0), (partition, offset))
                 self.sent.append(sent)
-                (refusal,) = self.log.do(sent)
+                (error,) = self.log.do(sent)
                 known = max(self.open.get(producer, {}).get(partition, 0), self.counting.get(partition, 0))
-                assert (refusal is None) is (offset >= known)
-                if refusal is None:
+                assert (error is None) is (offset >= known)
+                if error is None:
                     (self.open[producer] if producer else self.counting)[partition] = offset
             case "end" if producer:
                 self.epochs[producer] += 1

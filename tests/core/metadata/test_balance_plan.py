@@ -10,18 +10,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftmq.common.ids import GroupId, NodeId
-from raftmq.core.metadata.balance import BalancePlan, Measured, PlannedMove, plan_balance
+from raftmq.core.metadata.balance import BalancePlan, Measurements, PlannedMove, plan_balance
 from raftmq.core.metadata.events import AssignmentChanged, NodeFenced
 from raftmq.core.metadata.image import MetadataImage, PartitionRecord
 from tests.support.metadata.balance_plan import InSync, cluster, healthy, topic
 from tests.support.metadata.decisions import registration, replayed
 
 GIB = 1 << 30
-NOTHING = Measured({}, {}, {})
+NOTHING = Measurements({}, {}, {})
 BALANCED = BalancePlan((), {}, 0)
 
 
-def plan(image: MetadataImage, measured: Measured = NOTHING, in_sync: InSync | None = None) -> BalancePlan:
+def plan(image: MetadataImage, measured: Measurements = NOTHING, in_sync: InSync | None = None) -> BalancePlan:
     return plan_balance(image, measured, healthy(image) if in_sync is None else in_sync)
 
 
@@ -87,7 +87,7 @@ def test_large_replicas_even_out_the_disks_and_small_ones_the_number_of_replicas
     image = topic(cluster("", "", ""), "orders", *[(1,)] * 4, *[(2,)] * 4, *[(3,)] * 4)
     sizes = {group: 100 * GIB if group <= 4 else 0 for group in map(GroupId, range(1, 13))}
     free = {NodeId(1): 100 * GIB, NodeId(2): 500 * GIB, NodeId(3): 500 * GIB}
-    planned = plan(image, Measured(sizes, {}, free))
+    planned = plan(image, Measurements(sizes, {}, free))
     large = [move for move in planned.moves if sizes[move.group]]
     assert sorted((int(move.source.node), int(move.target.node)) for move in large) == [(1, 2), (1, 3)]
     assert counts(carried_out(image, planned)) == {1: 4, 2: 4, 3: 4}
@@ -96,10 +96,10 @@ def test_large_replicas_even_out_the_disks_and_small_ones_the_number_of_replicas
 def test_a_disk_without_room_gives_away_and_gets_nothing() -> None:
     image = topic(cluster("", "", "", ""), "orders", *[(1, 2, 3)] * 8)
     late_on_3 = {group: [NodeId(1), NodeId(2)] for group in image.groups}
-    planned = plan(image, Measured({}, {}, {}, short=[NodeId(3)]), late_on_3)
+    planned = plan(image, Measurements({}, {}, {}, short=[NodeId(3)]), late_on_3)
     assert planned.moves
     assert {(int(move.source.node), int(move.target.node)) for move in planned.moves} == {(3, 4)}
-    assert not plan(image, Measured({}, {}, {}, short=[NodeId(4)])).moves
+    assert not plan(image, Measurements({}, {}, {}, short=[NodeId(4)])).moves
 
 
 def test_partitions_with_much_traffic_are_led_by_different_nodes() -> None:
@@ -107,14 +107,14 @@ def test_partitions_with_much_traffic_are_led_by_different_nodes() -> None:
     image = topic(image, "quiet", *[(2, 3, 1)] * 3, *[(3, 1, 2)] * 3)
     assert plan(image) == BALANCED, "by number they are even"
     busy = {GroupId(number): 100 << 20 for number in (1, 2, 3)}
-    planned = plan(image, Measured({}, busy, {}))
+    planned = plan(image, Measurements({}, busy, {}))
     assert not planned.moves
     after = carried_out(image, planned)
     assert {int(partition.replicas[0].node) for partition in after.topics["busy"].partitions} == {1, 2, 3}
 
 
 @st.composite
-def clusters(draw: st.DrawFn) -> tuple[MetadataImage, Measured]:
+def clusters(draw: st.DrawFn) -> tuple[MetadataImage, Measurements]:
     """Up to seven nodes in up to three racks, some of them new, with partitions anywhere."""
     racks = draw(st.lists(st.sampled_from(["", "a", "b", "c"]), min_size=2, max_size=7))
     image = cluster(*racks)
@@ -127,10 +127,10 @@ def clusters(draw: st.DrawFn) -> tuple[MetadataImage, Measured]:
     sizes = {group: draw(size) for group in sorted(image.groups)}
     busy = {group: draw(st.sampled_from([0, 0, 5 << 20, 80 << 20])) for group in sorted(image.groups)}
     free = {NodeId(node): draw(st.sampled_from([0, 100 * GIB, 800 * GIB])) for node in range(1, len(racks) + 1)}
-    return image, Measured(sizes, busy, free)
+    return image, Measurements(sizes, busy, free)
 
 
-def after_moves(measured: Measured, moves: Collection[PlannedMove]) -> Measured:
+def after_moves(measured: Measurements, moves: Collection[PlannedMove]) -> Measurements:
     """Disks that were measured have less room after a replica came, and more after one has left."""
     free = dict(measured.free)
     for move in moves:
@@ -140,8 +140,8 @@ def after_moves(measured: Measured, moves: Collection[PlannedMove]) -> Measured:
     return replace_free(measured, free)
 
 
-def replace_free(measured: Measured, free: Mapping[NodeId, int]) -> Measured:
-    return Measured(measured.size, measured.traffic, free, measured.short)
+def replace_free(measured: Measurements, free: Mapping[NodeId, int]) -> Measurements:
+    return Measurements(measured.size, measured.traffic, free, measured.short)
 
 
 def crowding(image: MetadataImage, partition: PartitionRecord) -> int:
@@ -151,7 +151,7 @@ def crowding(image: MetadataImage, partition: PartitionRecord) -> int:
 
 @settings(max_examples=300, deadline=None)
 @given(clusters())
-def test_any_cluster_is_balanced_by_one_plan(given_cluster: tuple[MetadataImage, Measured]) -> None:
+def test_any_cluster_is_balanced_by_one_plan(given_cluster: tuple[MetadataImage, Measurements]) -> None:
     image, measured = given_cluster
     planned = plan(image, measured)
     assert len({(move.group, move.source) for move in planned.moves}) == len(planned.moves), "a replica moves once"
@@ -168,7 +168,7 @@ def test_any_cluster_is_balanced_by_one_plan(given_cluster: tuple[MetadataImage,
 
 @settings(max_examples=100, deadline=None)
 @given(clusters())
-def test_without_data_and_racks_nodes_hold_equally_many(given_cluster: tuple[MetadataImage, Measured]) -> None:
+def test_without_data_and_racks_nodes_hold_equally_many(given_cluster: tuple[MetadataImage, Measurements]) -> None:
     image, _ = given_cluster
     image = replayed(image, [registration(int(number)) for number in image.nodes])
     after = carried_out(image, plan(image))

@@ -61,7 +61,7 @@ def bound(image: MetadataImage, exchange: str, *bindings: Binding) -> MetadataIm
     return image
 
 
-def refusal(decide: Callable[[], object]) -> RaftmqError:
+def rejection(decide: Callable[[], object]) -> RaftmqError:
     with pytest.raises(RaftmqError) as refused:
         decide()
     assert len(refused.value.message) < 400
@@ -96,23 +96,23 @@ def test_an_exchange_and_a_topic_may_share_a_name() -> None:
     ],
 )
 def test_what_cannot_be_declared(wish: ExchangeDeclared, error: type[RaftmqError], field: str) -> None:
-    refused = refusal(lambda: declare_exchange(IMAGE, wish))
+    refused = rejection(lambda: declare_exchange(IMAGE, wish))
     assert (type(refused), refused.field) == (error, field)
 
 
 def test_there_are_only_so_many_exchanges_and_bindings(monkeypatch: pytest.MonkeyPatch) -> None:
     for limit, value in (("EXCHANGES_MAX", 4), ("BINDINGS_MAX", 2), ("BINDINGS_TOTAL_MAX", 3)):
         monkeypatch.setattr(exchanges, limit, value)
-    too_many = refusal(lambda: declare_exchange(IMAGE, ExchangeDeclared("fifth", FANOUT)))
+    too_many = rejection(lambda: declare_exchange(IMAGE, ExchangeDeclared("fifth", FANOUT)))
     assert (type(too_many), too_many.field) == (PreconditionFailed, "name")
     assert declare_exchange(IMAGE, ExchangeDeclared("topic", TOPIC)) == []
 
     image = bound(IMAGE, "topic", *(Binding(topic="orders", routing_key=key) for key in "ab"))
-    full = refusal(lambda: bind(image, "topic", Binding(topic="orders", routing_key="c")))
+    full = rejection(lambda: bind(image, "topic", Binding(topic="orders", routing_key="c")))
     assert (type(full), full.field) == (PreconditionFailed, "binding")
     assert bind(image, "topic", Binding(topic="orders", routing_key="b")) == []
     image = bound(image, "spare", Binding(topic="orders"))
-    full = refusal(lambda: bind(image, "spare", Binding(topic="audit")))
+    full = rejection(lambda: bind(image, "spare", Binding(topic="audit")))
     assert (type(full), full.field) == (PreconditionFailed, "binding")
 
 
@@ -159,7 +159,7 @@ def test_bindings_keep_their_order_and_an_equal_one_is_the_same() -> None:
     ids=str,
 )
 def test_what_cannot_be_bound(exchange: str, binding: Binding, error: type[RaftmqError], field: str) -> None:
-    refused = refusal(lambda: bind(IMAGE, exchange, binding))
+    refused = rejection(lambda: bind(IMAGE, exchange, binding))
     assert (type(refused), refused.field) == (error, field)
 
 
@@ -169,17 +169,17 @@ def test_a_direct_exchange_may_be_bound_with_any_key() -> None:
 
 def test_what_is_not_bound_cannot_be_unbound() -> None:
     image = bound(IMAGE, "topic", Binding(topic="orders", routing_key="a"))
-    missing = refusal(lambda: unbind(image, "topic", Binding(topic="orders", routing_key="b")))
+    missing = rejection(lambda: unbind(image, "topic", Binding(topic="orders", routing_key="b")))
     assert (type(missing), missing.field) == (UnknownBinding, "binding")
-    assert isinstance(refusal(lambda: unbind(image, "nope", Binding(topic="orders"))), UnknownExchange)
+    assert isinstance(rejection(lambda: unbind(image, "nope", Binding(topic="orders"))), UnknownExchange)
 
 
 def test_an_exchange_that_others_lead_to_is_deleted_by_force_only() -> None:
     image = bound(IMAGE, "topic", Binding(exchange="spare", routing_key="#"), Binding(topic="orders", routing_key="a"))
-    refused = refusal(lambda: delete_exchange(image, "spare"))
+    refused = rejection(lambda: delete_exchange(image, "spare"))
     assert (type(refused), refused.field) == (PreconditionFailed, "name")
     assert "direct, topic" in refused.message
-    hidden = refusal(lambda: delete_exchange(image, "spare", names=lambda _: False))
+    hidden = rejection(lambda: delete_exchange(image, "spare", names=lambda _: False))
     assert "by a binding or as their alternate: 2 more. Unbind" in hidden.message, (
         "whoever may not see them is told none"
     )
@@ -195,7 +195,7 @@ def test_an_exchange_that_others_lead_to_is_deleted_by_force_only() -> None:
 def test_one_that_leads_only_to_itself_needs_no_force() -> None:
     image = bound(IMAGE, "topic", Binding(exchange="topic", routing_key="#"))
     assert delete_exchange(image, "topic") == [ExchangeDeleted("topic")]
-    assert isinstance(refusal(lambda: delete_exchange(image, "nope")), UnknownExchange)
+    assert isinstance(rejection(lambda: delete_exchange(image, "nope")), UnknownExchange)
 
 
 def test_the_end_of_a_topic_is_the_end_of_its_bindings() -> None:
@@ -248,7 +248,7 @@ def test_a_label_tells_bindings_apart_and_none_stands_for_any() -> None:
     assert unbind(image, "topic", two) == [BindingRemoved("topic", two)]
     image = after(image, unbind(image, "topic", plain))
     assert image.exchanges["topic"].bindings == (one, two, other)
-    assert isinstance(refusal(lambda: unbind(image, "topic", replace(one, label="3"))), UnknownBinding)
+    assert isinstance(rejection(lambda: unbind(image, "topic", replace(one, label="3"))), UnknownBinding)
     assert unbind(image, "topic", plain) == [BindingRemoved("topic", one), BindingRemoved("topic", two)]
 
 

@@ -129,8 +129,8 @@ def test_after_an_upgrade_the_version_stays_for_the_longest_window_of_all_nodes(
 def test_it_does_not_rise_by_itself_where_a_node_leaves_it_to_an_operator_or_is_away() -> None:
     upgraded = nodes(6, 6).replay(ClusterVersionRaised(5))
     assert features.hold(upgraded, MEMBERS, WINDOWS | {NodeId(1): 0}, 9 * WEEK) == Hold(6, None, held_by=(NodeId(1),))
-    away = upgraded.replay(NodeFenced(NodeId(2)))
-    assert features.hold(away, MEMBERS, WINDOWS, 9 * WEEK) == Hold(6, None, away=(NodeId(2),))
+    down = upgraded.replay(NodeFenced(NodeId(2)))
+    assert features.hold(down, MEMBERS, WINDOWS, 9 * WEEK) == Hold(6, None, away=(NodeId(2),))
 
 
 def test_nobody_ends_the_way_back_by_using_something_new() -> None:

@@ -112,9 +112,9 @@ def test_replay_never_fails(image: MetadataImage) -> None:
     ],
 )
 def test_requests_that_are_wrong(name: str, verifiers: tuple[Verifier, ...], field: str) -> None:
-    with pytest.raises(InvalidArgument) as refusal:
+    with pytest.raises(InvalidArgument) as error:
         set_user(MetadataImage(), name, verifiers, SECRET)
-    assert refusal.value.field == field
+    assert error.value.field == field
 
 
 def test_secrets_are_in_no_text_and_yet_in_the_digest(image: MetadataImage) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import LogIndex, Offset, ProducerId, QueueId
 from raftmq.core.partition import commands
-from raftmq.core.partition.commands import FOLD_VERSION, FoldCommand, FoldPoint
+from raftmq.core.partition.commands import COMPACT_COMMAND_VERSION, CompactCommand, CompactionPoint
 from raftmq.core.partition.compaction import POINTS_MAX, following, old_deletions
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import Configure, QueueCommand, Seek, Sought
@@ -23,24 +23,24 @@ from tests.support.partition.transactions import Partition, record_of
 SHOP = ProducerId(7)
 
 
-def fold(before: int, index: int, deletions_before: int = 0) -> FoldCommand:
-    return FoldCommand(Offset(before), LogIndex(index), Offset(deletions_before))
+def target(before: int, index: int, deletions_before: int = 0) -> CompactCommand:
+    return CompactCommand(Offset(before), LogIndex(index), Offset(deletions_before))
 
 
-def ask(log: Partition | QueuePartition, command: commands.PartitionCommand) -> FoldCommand | None:
+def ask(log: Partition | QueuePartition, command: commands.PartitionCommand) -> CompactCommand | None:
     """Apply it, and return the target of then."""
     builder = log.log if isinstance(log, QueuePartition) else log
     body, version = commands.encode(command), commands.version_of(command)
     log.machine.apply(builder.entry(EntryKind.COMMAND, inline=body, version=version))
-    return log.machine.fold
+    return log.machine.compaction_target
 
 
 def test_a_fold_has_a_version_of_its_own_and_comes_back() -> None:
-    asked = FoldCommand(
-        Offset(300), LogIndex(7), Offset(2), (FoldPoint(Offset(5), 1_000), FoldPoint(Offset(300), 2_000))
+    asked = CompactCommand(
+        Offset(300), LogIndex(7), Offset(2), (CompactionPoint(Offset(5), 1_000), CompactionPoint(Offset(300), 2_000))
     )
-    assert commands.decode(commands.encode(asked), FOLD_VERSION) == asked
-    assert commands.encode(fold(300, 7)).hex() == "220508ac021007"
+    assert commands.decode(commands.encode(asked), COMPACT_COMMAND_VERSION) == asked
+    assert commands.encode(target(300, 7)).hex() == "220508ac021007"
     with pytest.raises(PoisonEntry, match="in a command of version 1"):
         commands.decode(commands.encode(asked), commands.VERSION)
 
@@ -48,33 +48,33 @@ def test_a_fold_has_a_version_of_its_own_and_comes_back() -> None:
 @pytest.mark.parametrize(
     "asked",
     [
-        fold(5, 0),
-        fold(5, 2, deletions_before=6),
-        FoldCommand(Offset(5), LogIndex(2), points=(FoldPoint(Offset(6), 1),)),
-        FoldCommand(Offset(5), LogIndex(2), points=(FoldPoint(Offset(4), 1), FoldPoint(Offset(4), 2))),
-        FoldCommand(Offset(5), LogIndex(2), Offset(4), (FoldPoint(Offset(4), 1),)),
+        target(5, 0),
+        target(5, 2, deletions_before=6),
+        CompactCommand(Offset(5), LogIndex(2), points=(CompactionPoint(Offset(6), 1),)),
+        CompactCommand(Offset(5), LogIndex(2), points=(CompactionPoint(Offset(4), 1), CompactionPoint(Offset(4), 2))),
+        CompactCommand(Offset(5), LogIndex(2), Offset(4), (CompactionPoint(Offset(4), 1),)),
     ],
 )
-def test_a_fold_that_contradicts_itself_is_poison(asked: FoldCommand) -> None:
+def test_a_fold_that_contradicts_itself_is_poison(asked: CompactCommand) -> None:
     with pytest.raises(PoisonEntry):
-        commands.decode(commands.encode(asked), FOLD_VERSION)
+        commands.decode(commands.encode(asked), COMPACT_COMMAND_VERSION)
 
 
 def test_the_target_never_falls_and_never_passes_what_is_undecided() -> None:
     log = Partition()
     for _ in range(4):
         log.plain()
-    assert ask(log, fold(3, 4)) == fold(3, 4)
-    assert ask(log, fold(2, 3)) == fold(3, 4), "a leader of old"
-    assert ask(log, fold(4, 9)) == fold(3, 4), "entries that are not there yet"
-    assert ask(log, fold(5, 5)) == fold(3, 4), "records that are not there yet"
+    assert ask(log, target(3, 4)) == target(3, 4)
+    assert ask(log, target(2, 3)) == target(3, 4), "a leader of old"
+    assert ask(log, target(4, 9)) == target(3, 4), "entries that are not there yet"
+    assert ask(log, target(5, 5)) == target(3, 4), "records that are not there yet"
     log.put(record_of(SHOP, 0))
     log.plain()
-    assert ask(log, fold(5, 9)) == fold(3, 4), "a transaction is open"
-    assert ask(log, fold(4, 9)) == fold(4, 9)
+    assert ask(log, target(5, 9)) == target(3, 4), "a transaction is open"
+    assert ask(log, target(4, 9)) == target(4, 9)
     log.end(SHOP, 1, commit=False)
-    assert ask(log, fold(6, 11, 2)) == fold(6, 11, 2)
-    assert ask(log, fold(6, 11, 1)) == fold(6, 11, 2)
+    assert ask(log, target(6, 11, 2)) == target(6, 11, 2)
+    assert ask(log, target(6, 11, 1)) == target(6, 11, 2)
 
 
 def test_the_target_is_there_again_after_a_restart() -> None:
@@ -84,7 +84,7 @@ def test_the_target_is_there_again_after_a_restart() -> None:
     assert ask(log, asked) == asked
     again = PartitionMachine()
     again.restore([(kind, key, value) for kind, key, value in log.machine.take_rows() if value is not None])
-    assert again.fold == asked
+    assert again.compaction_target == asked
     assert state_of(again) == state_of(log.machine)
 
 
@@ -94,7 +94,7 @@ def test_aborted_transactions_are_known_for_as_long_as_the_log_has_them() -> Non
     log.put(record_of(SHOP, 0))
     log.end(SHOP, 1, commit=False)
     log.plain()
-    ask(log, fold(2, 3))
+    ask(log, target(2, 3))
     assert [one.marker for one in log.machine.transactions] == [1]
     log.machine.take_rows()
     log.machine.log_begins(Offset(1))
@@ -107,13 +107,13 @@ def test_aborted_transactions_are_known_for_as_long_as_the_log_has_them() -> Non
 
 def test_queue_groups_hold_the_target_back_and_begin_behind_it() -> None:
     log = QueuePartition(QueueSettings(), records=4)
-    assert ask(log, fold(1, 2)) is None, "its records are ready"
+    assert ask(log, target(1, 2)) is None, "its records are ready"
     lease = log.grant(2)
     log.ack(lease.lease, 0)
-    assert ask(log, fold(2, 2)) is None, "one is with a worker"
-    assert ask(log, fold(1, 2)) == fold(1, 2)
+    assert ask(log, target(2, 2)) is None, "one is with a worker"
+    assert ask(log, target(1, 2)) == target(1, 2)
     log.ack(lease.lease, 1)
-    assert ask(log, fold(2, 2)) == fold(2, 2)
+    assert ask(log, target(2, 2)) == target(2, 2)
     assert log.ask(Seek(QUEUE, Offset(0))) == Sought(Offset(2))
     other = QueueId(QUEUE + 1)
     log.ask_all(*QueueCommand((Configure(other, QueueSettings(), Offset(0)),)).ops)
@@ -123,7 +123,7 @@ def test_queue_groups_hold_the_target_back_and_begin_behind_it() -> None:
 def test_points_stay_few_and_only_ever_keep_deletions_longer() -> None:
     rng = Random(5)
     for _ in range(50):
-        present, asked, wall_ms = None, list[FoldPoint](), 0
+        present, asked, wall_ms = None, list[CompactionPoint](), 0
         retention_ms = rng.randint(0, 5_000)
         before = 0
         for number in range(60):
@@ -133,9 +133,9 @@ def test_points_stay_few_and_only_ever_keep_deletions_longer() -> None:
             exact = max([0, *(point.before for point in asked if point.wall_ms + retention_ms <= wall_ms)])
             assert gone <= exact, "a deletion goes before its time"
             if before > (0 if present is None else present.before):
-                asked.append(FoldPoint(Offset(before), wall_ms))
+                asked.append(CompactionPoint(Offset(before), wall_ms))
             present = following(present, Offset(before), LogIndex(number + 1), gone, wall_ms)
-            commands.checked_fold(present)
+            commands.checked_compact_command(present)
             assert len(present.points) <= POINTS_MAX
             assert not asked or present.deletions_before == before or present.points[-1] == asked[-1]
         assert present is not None

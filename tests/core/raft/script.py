@@ -21,7 +21,7 @@ from collections.abc import Callable
 
 from raftmq.common.ids import LogIndex
 from raftmq.core.raft.config import RaftConfig
-from raftmq.core.raft.errors import RaftRefusal
+from raftmq.core.raft.errors import RaftError
 from raftmq.core.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -98,8 +98,8 @@ class Script:
         before = list(self.cluster.network)
         try:
             lines = handler(plain, options)
-        except RaftRefusal as refusal:
-            return [f"{type(refusal).__name__}: {refusal}"]
+        except RaftError as error:
+            return [f"{type(error).__name__}: {error}"]
         self.cluster.settle()
         if verb in ("exchange", "flight", "drop", "deliver"):
             return lines

@@ -12,7 +12,7 @@ from random import Random
 from raftmq.common.ids import LogIndex, ReplicaId, Term, Tick
 from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.core import LONG_AGO
-from raftmq.core.raft.errors import RaftRefusal
+from raftmq.core.raft.errors import RaftError
 from raftmq.core.raft.membership import quorum_value
 from raftmq.core.raft.messages import AppendReply, Message, VoteReply
 from raftmq.core.raft.types import Entry, EntryKind, Membership, Role
@@ -244,7 +244,7 @@ class Storm:
     def _try(self, number: int, act: Callable[..., object], *args: object) -> None:
         try:
             act(*args)
-        except RaftRefusal:
+        except RaftError:
             return
         self.touch(number)
 

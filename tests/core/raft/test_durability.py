@@ -37,10 +37,10 @@ def test_an_idle_group_gathers_no_marks_and_a_host_may_leave_out_the_empty_ones(
     marks = Durability(Term(3), LogIndex(0))
     for _ in range(1000):
         marks.issue(Term(3), LogIndex(10))
-    assert marks.under_way == 1
+    assert marks.in_flight == 1
     marks.issue(Term(3), LogIndex(11))
     assert marks.persisted(Term(3), LogIndex(11))
-    assert (marks.index, marks.under_way) == (11, 0)
+    assert (marks.index, marks.in_flight) == (11, 0)
 
 
 def test_unknown_marks_are_ignored() -> None:
@@ -92,7 +92,7 @@ def test_a_mark_that_does_not_come_back_is_not_taken_for_the_one_that_looks_like
     marks.truncated(LogIndex(16))
     marks.issue(Term(2), LogIndex(16))  # of the one that writes entry 16 anew
     assert marks.persisted(Term(2), LogIndex(16))
-    assert (marks.index, marks.under_way) == (16, 0)
+    assert (marks.index, marks.in_flight) == (16, 0)
 
 
 def test_of_marks_that_look_alike_only_the_last_one_is_withdrawn() -> None:
@@ -100,6 +100,6 @@ def test_of_marks_that_look_alike_only_the_last_one_is_withdrawn() -> None:
     for _ in range(2):
         marks.issue(Term(3), LogIndex(10))
     marks.withdraw()
-    assert marks.under_way == 1
+    assert marks.in_flight == 1
     assert marks.persisted(Term(3), LogIndex(10))
-    assert (marks.index, marks.under_way) == (10, 0)
+    assert (marks.index, marks.in_flight) == (10, 0)

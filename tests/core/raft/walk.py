@@ -12,7 +12,7 @@ from itertools import combinations, pairwise
 from math import inf
 
 from raftmq.common.ids import ReplicaId, Tick
-from raftmq.core.raft.errors import RaftRefusal
+from raftmq.core.raft.errors import RaftError
 from raftmq.core.raft.messages import Message, TimeoutNow
 from raftmq.core.raft.types import Membership, Role
 
@@ -145,7 +145,7 @@ class World:
         self.budget.changes -= 1
         try:
             self.cluster[number].change_membership(self.targets[0])
-        except RaftRefusal:
+        except RaftError:
             return
         self.targets.pop(0)
         self.cluster.settle()

@@ -10,7 +10,7 @@ from raftmq.core.records.entry import CHAIN_START, LogEntry, seal
 from raftmq.core.transactions.commands import VERSION, Changes, End, Enlist, TakeOver, encode
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.core.transactions.transaction import State
-from raftmq.node.backup.adapting import Continued, adapt, regrouped
+from raftmq.node.backup.adapting import LogAppender, adapt, regrouped
 from tests.core.consumer_groups.build import Log, joining, key
 from tests.support.partition.transactions import SHOP, TILL, Partition, numbered
 
@@ -31,13 +31,13 @@ def test_open_transactions_of_a_partition_are_aborted() -> None:
     partition.put(numbered(SHOP, 4, 0))
     last = partition.put(numbered(TILL, 0, 0))
     machine = partition.machine
-    log = Continued(sealed(last))
+    log = LogAppender(sealed(last))
     adapt(log, machine, {})
     for entry in log.added:
         machine.apply(entry)
     assert machine.last_stable_offset == machine.next_offset == 6
     assert {(one.producer_id, one.first_offset) for one in machine.transactions} == {(SHOP, 2), (TILL, 3)}
-    again = Continued(log.end)
+    again = LogAppender(log.end)
     adapt(again, machine, {})
     assert not again.added
 
@@ -57,7 +57,7 @@ def test_users_cannot_go_on_with_what_was_open_at_a_coordinator() -> None:
         base_offset=Offset(0), count=0, log_tick=5, wall_ms=5, inline=encode(Changes(changes)),
     )  # fmt: skip
     machine.apply(first)
-    continued = Continued(first)
+    continued = LogAppender(first)
     adapt(continued, machine, {})
     for entry in continued.added:
         machine.apply(entry)

@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
-from raftmq.core.records.base import BaseRow
+from raftmq.core.records.base import SegmentRow
 from raftmq.node.backup.contents import check
 from raftmq.node.backup.files import COMPACTED_FORMAT, read_manifest
 from raftmq.node.backup.offline import opened
-from raftmq.node.backup.taking import Taking
+from raftmq.node.backup.taking import BackupJob
 from raftmq.node.replica.compaction.policy import Compaction
 from raftmq.node.storage.verify import verify
 from tests.node.backup.cluster import Running, back_up, config, restored, running, started
@@ -56,7 +56,7 @@ async def test_the_base_and_the_offsets_are_those_of_the_old_cluster(
     world.compact(COMPACTION)
     fill(new, world.elect(), Random(2), 30, keys=50)
     assert world.run(
-        8 * TRIM_INTERVAL, lambda: settled(world) and _base(world.group(1).folding.base).before > old.before
+        8 * TRIM_INTERVAL, lambda: settled(world) and _base(world.group(1).compaction_state.segment).before > old.before
     )
     assert len({new.check(number) for number in world.nodes}) == 1
 
@@ -91,13 +91,13 @@ async def test_the_disk_of_a_stopped_node_can_be_backed_up_too(
     restore(tmp_path / "b", tmp_path / "n1")
     assert verify(tmp_path / "n1").is_sound
     with opened(tmp_path / "n1") as found:
-        await Taking(found, tmp_path / "again", lambda: 1).run("n1", found.cluster_id)
+        await BackupJob(found, tmp_path / "again", lambda: 1).run("n1", found.cluster_id)
     assert check(tmp_path / "again").is_sound
     new = Table(started(restored(tmp_path / "again", config(1, 2, 3))))
     new.written = table.written
     assert {new.check(number) for number in new.world.nodes} == {table.check(1)}
 
 
-def _base(found: BaseRow | None) -> BaseRow:
+def _base(found: SegmentRow | None) -> SegmentRow:
     assert found is not None
     return found

@@ -16,7 +16,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.queue_groups import QueueGroupSet
 from raftmq.core.metadata.topics import AlterTopic, TopicPolicy, alter_topic
 from raftmq.core.records.state import TopicKind
-from raftmq.node.backup.planning import Plan, plan
+from raftmq.node.backup.planning import RestorePlan, plan
 from raftmq.node.backup.taking import in_stages
 from raftmq.settings import QueueSettings
 from tests.node.backup.cluster import config, created, disk, registered
@@ -33,11 +33,11 @@ def replay_all(known: MetadataImage, happened: Iterable[events.Event]) -> Metada
     return known
 
 
-def planned(known: MetadataImage, cluster: ClusterConfig, restore_id: str = "one") -> Plan:
+def planned(known: MetadataImage, cluster: ClusterConfig, restore_id: str = "one") -> RestorePlan:
     return plan("b" * 32, restore_id, known, (), cluster, 1_800_000_000_000)
 
 
-def nodes_of(plan: Plan, topic: str) -> list[list[int]]:
+def nodes_of(plan: RestorePlan, topic: str) -> list[list[int]]:
     return [[replica.node for replica in partition.replicas] for partition in plan.image.topics[topic].partitions]
 
 

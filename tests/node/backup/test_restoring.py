@@ -12,7 +12,7 @@ from raftmq.node.backup.contents import check
 from raftmq.node.backup.files import NoBackup
 from raftmq.node.backup.offline import opened
 from raftmq.node.backup.restoring import UNFINISHED, check_restore_id, new_restore_id
-from raftmq.node.backup.taking import Taking
+from raftmq.node.backup.taking import BackupJob
 from raftmq.node.controller.formation import known_formation
 from raftmq.node.interfaces import StorageRefused
 from raftmq.node.storage.rocks import RocksStore
@@ -79,7 +79,7 @@ async def test_the_disk_of_a_node_that_does_not_run_can_be_backed_up(backup: Pat
     """What was written since the state was is in it, too: here the entry that names the new replicas."""
     restore(backup, tmp_path / "n1")
     with opened(tmp_path / "n1") as disk:
-        await Taking(disk, tmp_path / "again", lambda: 1).run("n1", disk.cluster_id)
+        await BackupJob(disk, tmp_path / "again", lambda: 1).run("n1", disk.cluster_id)
     before, again = check(backup), check(tmp_path / "again")
     assert again.is_sound
     assert (

@@ -18,7 +18,7 @@ from raftmq.core.transactions.transaction import Transaction
 from raftmq.node.backup.contents import check, open_backup
 from raftmq.node.backup.files import CUT_FORMAT, MANIFEST, Manifest, path_of
 from raftmq.node.backup.outcomes import resolve
-from raftmq.node.backup.taking import Taking
+from raftmq.node.backup.taking import BackupJob
 from raftmq.settings import QueueSettings
 from tests.node.backup.cluster import created
 from tests.node.backup.transacting import (
@@ -44,7 +44,7 @@ def no_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def back_up(cluster: TransactingCluster, directory: Path) -> Manifest:
-    return await Taking(cluster, directory, lambda: cluster.now_ms).run("old", "0" * 32)
+    return await BackupJob(cluster, directory, lambda: cluster.now_ms).run("old", "0" * 32)
 
 
 @pytest.mark.parametrize("keeps_epoch", [False, True], ids=["new epochs", "numbered ends"])
@@ -199,7 +199,7 @@ async def test_a_damaged_tail_is_found(tmp_path: Path) -> None:
 
 @pytest.fixture
 def without_cut(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Taking, "_uses_transactions", False)
+    monkeypatch.setattr(BackupJob, "_uses_transactions", False)
 
 
 @contextmanager

@@ -138,7 +138,7 @@ async def _start(number: int, leaders: dict[int, int], nodes: dict[int, Node], a
     return Node(host, cluster, calls, server, channel, coordinator, groups, clock, port, view, hops)
 
 
-async def refusal(call: Awaitable[Response]) -> RaftmqError:
+async def rejection(call: Awaitable[Response]) -> RaftmqError:
     """The error that `call` ends in. Fails where it does not."""
     try:
         answer = await call

@@ -40,7 +40,7 @@ from raftmq.node.interfaces import BatchRow, DiskLevel
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, Done
 from raftmq.node.replica.leader.partition_leader import PartitionLeader
 from raftmq.node.replica.leader.transactions import Enlistment
-from raftmq.node.replica.reading import Fetched, OffsetBounds, Sight
+from raftmq.node.replica.reading import Fetched, OffsetBounds, Visibility
 from raftmq.node.replica.replica import Replica
 from raftmq.settings import TopicSettings
 from raftmq.v1 import types_pb2
@@ -222,7 +222,7 @@ class FakeHost:
         max_bytes: int,
         min_bytes: int,
         max_wait_ms: int,
-        sight: Sight = Sight.COMMITTED,
+        sight: Visibility = Visibility.COMMITTED,
         is_traffic: bool = True,
     ) -> Fetched:
         await self._pass(group_id)
@@ -263,7 +263,7 @@ class FakeHost:
         min_bytes: int,
         max_wait_ms: int,
         min_offset: Offset,
-        sight: Sight = Sight.COMMITTED,
+        sight: Visibility = Visibility.COMMITTED,
     ) -> Fetched:
         self.replica_reads.append((group_id, offset, min_offset))
         if self.behind:

@@ -36,13 +36,13 @@ class Queues(Nodes):
 
     @property
     def wall_ms(self) -> int:
-        return self.assembly(self.lead).host.wall_ms()
+        return self.node_core(self.lead).local_partitions.wall_ms()
 
     def calling(self, method: str, request: Any, node: int = 0) -> Coroutine[Any, Any, Any]:
-        calls = self.assembly(node or self.lead).calls
+        dispatcher = self.node_core(node or self.lead).dispatcher
 
         async def call() -> Any:
-            return await calls.call(f"/raftmq.v1.{method}", request, CallContext.starting(90_000, NODE))
+            return await dispatcher.call(f"/raftmq.v1.{method}", request, CallContext.starting(90_000, NODE))
 
         return call()
 

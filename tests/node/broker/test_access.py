@@ -188,9 +188,9 @@ async def test_a_long_poll_answers_no_user_who_was_deleted_meanwhile(
 
             monkeypatch.setattr(node.host, "fetch", fetch_late)
             request = broker_pb2.FetchRequest(topic="orders", partition=0, offset=0)
-            with pytest.raises(aio.AioRpcError) as refusal:
+            with pytest.raises(aio.AioRpcError) as error:
                 await node.broker.Fetch(request, metadata=session.metadata)
-    assert refusal.value.code().name == "UNAUTHENTICATED"
+    assert error.value.code().name == "UNAUTHENTICATED"
 
 
 async def test_a_stream_ends_with_its_user(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -308,6 +308,6 @@ async def test_a_certificate_signs_in_where_the_handshake_asks_for_none(
     ],
 )
 def test_parameters_that_do_not_fit(given: dict[str, str], field: str) -> None:
-    with pytest.raises(InvalidArgument) as refusal:
+    with pytest.raises(InvalidArgument) as error:
         raftmq.connect("127.0.0.1:1", **given)  # type: ignore[arg-type]
-    assert refusal.value.field == field
+    assert error.value.field == field

@@ -141,7 +141,7 @@ async def test_each_of_several_topics_takes_the_rights_for_what_it_comes_with(gu
     request = admin_pb2.CreateTopicsRequest(topics=[admin_pb2.CreateTopicRequest(**topic) for topic, _ in wanted])
     answer = admin_pb2.CreateTopicsResponse.FromString(await called(guarded, "Admin.CreateTopics", request, BILLING))
     told = [result.error.message.removeprefix("billing may not ") for result in answer.results]
-    assert told == [refusal for _, refusal in wanted]
+    assert told == [error for _, error in wanted]
     assert [spec.name for spec, *_ in guarded.cluster.created] == ["b1", "bq1"]
 
 

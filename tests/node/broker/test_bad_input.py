@@ -18,7 +18,7 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, types_pb2
-from tests.node.broker.cluster import Node, refusal
+from tests.node.broker.cluster import Node, rejection
 
 Produce = broker_pb2.ProduceRequest
 Fetch = broker_pb2.FetchRequest
@@ -174,14 +174,14 @@ def assert_refused(error: RaftmqError, kind: type[RaftmqError], field: str) -> N
     ("_what", "request_", "kind", "field"), PRODUCE_REFUSED, ids=[row[0] for row in PRODUCE_REFUSED]
 )
 async def test_produce_refuses(node: Node, _what: str, request_: Produce, kind: type[RaftmqError], field: str) -> None:
-    assert_refused(await refusal(node.broker.Produce(request_)), kind, field)
+    assert_refused(await rejection(node.broker.Produce(request_)), kind, field)
     assert node.host.produced == []
     await assert_still_serves(node)
 
 
 @pytest.mark.parametrize(("_what", "request_", "kind", "field"), FETCH_REFUSED, ids=[row[0] for row in FETCH_REFUSED])
 async def test_fetch_refuses(node: Node, _what: str, request_: Fetch, kind: type[RaftmqError], field: str) -> None:
-    assert_refused(await refusal(node.broker.Fetch(request_)), kind, field)
+    assert_refused(await rejection(node.broker.Fetch(request_)), kind, field)
     assert node.host.asked == []
     await assert_still_serves(node)
 
@@ -192,7 +192,7 @@ async def test_fetch_refuses(node: Node, _what: str, request_: Fetch, kind: type
 async def test_other_methods_refuse(
     node: Node, _what: str, service: str, method: str, request_: object, kind: type[RaftmqError], field: str
 ) -> None:
-    assert_refused(await refusal(getattr(getattr(node, service), method)(request_)), kind, field)
+    assert_refused(await rejection(getattr(getattr(node, service), method)(request_)), kind, field)
     assert node.cluster.created == []
     assert node.cluster.deleted == []
     assert node.host.transfers == []
@@ -213,7 +213,7 @@ BAD_BYTES = [
 @pytest.mark.parametrize("name", ["Broker/Produce", "Broker/Fetch", "Admin/CreateTopic", "Cluster/TransferLeader"])
 async def test_bytes_that_are_no_request_are_refused(node: Node, name: str, data: bytes) -> None:
     call = node.channel.unary_unary(f"/raftmq.v1.{name}", request_serializer=None, response_deserializer=None)
-    error = await refusal(call(data))
+    error = await rejection(call(data))
     assert type(error) is InvalidArgument
     assert error.outcome is Outcome.NOT_APPLIED
     await assert_still_serves(node)

@@ -22,7 +22,7 @@ from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2
 from raftmq.version import __version__
-from tests.node.broker.cluster import FACTS, Node, no_copies, refusal, running
+from tests.node.broker.cluster import FACTS, Node, no_copies, rejection, running
 from tests.node.broker.fakes import (
     CLUSTER_ID,
     NO_RECOVERY,
@@ -220,7 +220,7 @@ async def test_each_node_tells_what_only_it_can_know() -> None:
 async def test_a_view_is_handed_on_once_and_not_to_strangers() -> None:
     async with running(1, 2) as nodes:
         request = cluster_pb2.DescribeClusterRequest(node_id=9)
-        error = await refusal(nodes[0].operators.DescribeCluster(request))
+        error = await rejection(nodes[0].operators.DescribeCluster(request))
         assert (error.reason, error.field) == ("UNKNOWN_NODE", "node_id")
         request.node_id = 1
         with pytest.raises(Unavailable, match="this is node 2"):

@@ -17,7 +17,7 @@ from raftmq.protocols.kafka.records import RecordHandlers
 from raftmq.protocols.kafka.session import Session
 from raftmq.settings import CleanupPolicy
 from raftmq.v1 import broker_pb2, types_pb2
-from tests.node.broker.cluster import ORDERS, Node, refusal, running
+from tests.node.broker.cluster import ORDERS, Node, rejection, running
 from tests.node.broker.fakes import FakeQueues, image_of
 from tests.support.kafka.batches import batch_of
 
@@ -50,7 +50,7 @@ async def test_a_record_without_a_key_is_refused_by_its_position(
     node: Node, codec: types_pb2.Codec.ValueType | None
 ) -> None:
     field = "records" if codec is None else "batch.records"
-    refused = await refusal(node.broker.Produce(produce([KEYED, KEYED, KEYLESS], codec)))
+    refused = await rejection(node.broker.Produce(produce([KEYED, KEYED, KEYLESS], codec)))
     assert isinstance(refused, KeyRequired)
     assert (refused.field, refused.code) == (f"{field}[2].key", "INVALID_ARGUMENT")
     assert (await node.broker.Produce(produce([KEYED], codec))).receipt.count == 1
@@ -60,7 +60,7 @@ async def test_a_record_without_a_key_is_refused_by_its_position(
 async def test_nothing_is_appended_beside_one_that_is_refused(node: Node) -> None:
     """Its keys belong to several partitions."""
     records = [*(types_pb2.Record(key=b"%d" % n, value=b"") for n in range(9)), KEYLESS]
-    refused = await refusal(node.broker.Produce(broker_pb2.ProduceRequest(topic="orders", records=records)))
+    refused = await rejection(node.broker.Produce(broker_pb2.ProduceRequest(topic="orders", records=records)))
     assert (refused.field, node.host.produced) == ("records[9].key", [])
 
 

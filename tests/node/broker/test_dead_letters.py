@@ -49,7 +49,7 @@ class Node:
         self.was_routed = asyncio.Event()
         self.is_leader = True
         self.looked: list[int] = []
-        view: Any = SimpleNamespace(cluster=self, host=self, queues=self)
+        view: Any = SimpleNamespace(controller=self, local_partitions=self, queues=self)
         self.letters = DeadLetters(view, self)
 
     async def look(self) -> None:

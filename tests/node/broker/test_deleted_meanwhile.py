@@ -16,7 +16,7 @@ from raftmq.errors import NotLeader, RaftmqError, UnknownTopic
 from raftmq.node.replica.queues.requests import Received, ReceiveRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import broker_pb2, queue_pb2
-from tests.node.broker.cluster import SINGLE, Node, refusal
+from tests.node.broker.cluster import SINGLE, Node, rejection
 from tests.node.broker.fakes import FakeQueues, image_of, topic_record
 
 LONG = Duration(seconds=50)
@@ -66,23 +66,23 @@ def receive(**values: Any) -> queue_pb2.ReceiveRequest:
 
 
 async def poll_one(node: Node) -> RaftmqError:
-    return await refusal(node.queue.Receive(receive(partition=0, max_wait=LONG)))
+    return await rejection(node.queue.Receive(receive(partition=0, max_wait=LONG)))
 
 
 async def poll_all(node: Node) -> RaftmqError:
-    return await refusal(node.queue.Receive(receive(max_wait=LONG)))
+    return await rejection(node.queue.Receive(receive(max_wait=LONG)))
 
 
 async def fetch(node: Node) -> RaftmqError:
     request = broker_pb2.FetchRequest(topic="orders", partition=0, offset=0, max_wait=LONG)
-    return await refusal(node.broker.Fetch(request))
+    return await rejection(node.broker.Fetch(request))
 
 
 async def work(node: Node) -> RaftmqError:
     call = cast(Any, node.queue.Work)()
     await call.write(queue_pb2.WorkRequest(subscription=receive(partition=0)))
     await call.write(queue_pb2.WorkRequest(credit=queue_pb2.WorkCredit(messages=1, bytes=1)))
-    return await refusal(call.read())
+    return await rejection(call.read())
 
 
 def subscribe(no_forward: bool) -> Callable[[Node], Coroutine[Any, Any, RaftmqError]]:
@@ -90,7 +90,7 @@ def subscribe(no_forward: bool) -> Callable[[Node], Coroutine[Any, Any, RaftmqEr
         call = cast(Any, node.broker.Subscribe)()
         wanted = broker_pb2.Subscription(topic="orders", partition=0, offset=0, no_forward=no_forward)
         await call.write(broker_pb2.SubscribeRequest(subscription=wanted, records=1, bytes=1))
-        return await refusal(call.read())
+        return await rejection(call.read())
 
     return subscribe
 

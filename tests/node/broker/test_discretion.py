@@ -7,7 +7,7 @@ import pytest
 from raftmq.common import grpc_status
 from raftmq.common.auth.rules import Resource
 from raftmq.errors import QueueFull
-from raftmq.node.broker.security.redaction import retell_results, retelling, retold
+from raftmq.node.broker.security.redaction import redacted, retell_results, retelling
 from raftmq.v1 import exchanges_pb2
 
 FULL = QueueFull(
@@ -25,12 +25,12 @@ def sees_audit(resource: Resource, name: str) -> bool:
 
 
 def test_names_are_left_out_unless_they_may_be_seen() -> None:
-    seen = retold(FULL, sees_audit)
+    seen = redacted(FULL, sees_audit)
     assert (seen.message, seen.metadata) == (FULL.message, FULL.metadata)
-    hidden = retold(FULL, lambda *_: False)
+    hidden = redacted(FULL, lambda *_: False)
     assert hidden.message == "with this batch a group would have 5 records before it, its settings allow 4"
     assert (hidden.metadata, hidden.retry_after_ms) == ({"limit": "4"}, 100)
-    told = retold(BEHIND, sees_audit)
+    told = redacted(BEHIND, sees_audit)
     assert (told.message, told.metadata) == ("its topic allows 4; a group is furthest behind", {})
 
 

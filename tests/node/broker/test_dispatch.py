@@ -20,7 +20,7 @@ from raftmq.node.broker.dispatch.methods import (
     full_name,
     services,
 )
-from tests.node.broker.cluster import Node, refusal
+from tests.node.broker.cluster import Node, rejection
 
 
 def test_every_service_of_the_package_is_in_the_table() -> None:
@@ -82,10 +82,10 @@ async def test_every_method_goes_through_the_one_interceptor(node: Node) -> None
     for name in [*node.calls.methods, *node.calls.streams]:
         if name in node.calls.streams:
             streaming = node.channel.stream_stream(name, request_serializer=None, response_deserializer=None)
-            error = await refusal(streaming(iter([b"\xff"])).read())
+            error = await rejection(streaming(iter([b"\xff"])).read())
         else:
             unary = node.channel.unary_unary(name, request_serializer=None, response_deserializer=None)
-            error = await refusal(unary(b"\xff"))
+            error = await rejection(unary(b"\xff"))
         assert (type(error), error.outcome) == (InvalidArgument, Outcome.NOT_APPLIED), name
     assert {(name, "INVALID_ARGUMENT") for name in [*node.calls.methods, *node.calls.streams]} == set(
         node.server.counts.snapshot()

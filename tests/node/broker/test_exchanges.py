@@ -27,7 +27,7 @@ from raftmq.errors import (
 from raftmq.node.broker.exchanges import COUNTED_MAX, OTHERS, RoutingCounts
 from raftmq.v1 import exchanges_pb2, types_pb2
 from tests.clock import LoopClock
-from tests.node.broker.cluster import Node, refusal
+from tests.node.broker.cluster import Node, rejection
 from tests.node.broker.fakes import image_of, topic_record
 
 Publish = exchanges_pb2.PublishRequest
@@ -72,7 +72,7 @@ async def test_declared_bound_listed_and_deleted(node: Node) -> None:
     named = await node.exchanges.ListExchanges(exchanges_pb2.ListExchangesRequest(names=["spare", "nope"]))
     assert [exchange.name for exchange in named.exchanges] == ["spare"]
 
-    in_use = await refusal(node.exchanges.DeleteExchange(exchanges_pb2.DeleteExchangeRequest(name="spare")))
+    in_use = await rejection(node.exchanges.DeleteExchange(exchanges_pb2.DeleteExchangeRequest(name="spare")))
     assert isinstance(in_use, PreconditionFailed)
     await node.exchanges.DeleteExchange(exchanges_pb2.DeleteExchangeRequest(name="spare", force=True))
     unbound = await node.exchanges.Unbind(exchanges_pb2.UnbindRequest(exchange="events", binding=binding))
@@ -93,12 +93,12 @@ async def test_what_is_only_validated_changes_nothing(node: Node) -> None:
     before = node.cluster.image
     assert (await declare(node, "events", TOPIC, validate_only=True)).name == "events"
     assert node.cluster.image is before
-    assert type(await refusal(node.exchanges.DeclareExchange(exchanges_pb2.DeclareExchangeRequest(name="x")))) is (
+    assert type(await rejection(node.exchanges.DeclareExchange(exchanges_pb2.DeclareExchangeRequest(name="x")))) is (
         InvalidArgument
     )
     await declare(node, "events", TOPIC)
     other = exchanges_pb2.DeclareExchangeRequest(name="events", kind=FANOUT, validate_only=True)
-    assert isinstance(await refusal(node.exchanges.DeclareExchange(other)), AlreadyExists)
+    assert isinstance(await rejection(node.exchanges.DeclareExchange(other)), AlreadyExists)
 
 
 async def test_the_controllers_leader_decides_whoever_is_asked(pair: tuple[Node, Node]) -> None:
@@ -209,7 +209,7 @@ async def test_the_unroutable(node: Node, mandatory: bool) -> None:
     routes(node)
     request = Publish(exchange="events", routing_key="x", records=[RECORD], mandatory=mandatory)
     if mandatory:
-        error = await refusal(node.exchanges.Publish(request))
+        error = await rejection(node.exchanges.Publish(request))
         assert (type(error), error.outcome) == (Unroutable, Outcome.NOT_APPLIED)
     else:
         assert len((await node.exchanges.Publish(request)).results) == 0
@@ -280,7 +280,7 @@ async def test_an_exchange_of_another_node_is_waited_for_a_moment(pair: tuple[No
             second.cluster.image = first.cluster.image
 
     request = Publish(exchange="events", routing_key="a", records=[RECORD])
-    assert isinstance(await refusal(second.exchanges.Publish(request)), UnknownExchange)
+    assert isinstance(await rejection(second.exchanges.Publish(request)), UnknownExchange)
     second.host.on_leader_asked = look
     answer = await second.exchanges.Publish(request)
     assert [result.topic for result in answer.results] == ["single"]
@@ -292,7 +292,7 @@ async def test_who_is_behind_says_so_to_those_who_know_better(node: Node) -> Non
     request = Publish(exchange="events", routing_key="a", records=[RECORD], min_metadata_version=version)
     assert len((await node.exchanges.Publish(request)).results) == 1
     request.min_metadata_version = version + 1
-    error = await refusal(node.exchanges.Publish(request))
+    error = await rejection(node.exchanges.Publish(request))
     assert (type(error), error.field, error.outcome) == (NotReady, "min_metadata_version", Outcome.NOT_APPLIED)
 
 
@@ -300,7 +300,7 @@ async def test_a_node_that_has_yet_to_learn_routes_nothing(node: Node) -> None:
     """Some binding may be missing yet: to follow the others only would be a loss that nobody sees."""
     routes(node)
     node.cluster.current = False
-    error = await refusal(node.exchanges.Publish(Publish(exchange="events", routing_key="a", records=[RECORD])))
+    error = await rejection(node.exchanges.Publish(Publish(exchange="events", routing_key="a", records=[RECORD])))
     assert (type(error), error.outcome) == (NotReady, Outcome.NOT_APPLIED)
     assert node.host.produced == []
 
@@ -315,7 +315,7 @@ async def test_a_small_request_does_not_become_a_flood(node: Node, monkeypatch: 
     ):
         with monkeypatch.context() as patched:
             patched.setattr(f"raftmq.node.broker.exchanges.{name}", limit)
-            assert type(await refusal(node.exchanges.Publish(request))) is error
+            assert type(await rejection(node.exchanges.Publish(request))) is error
     assert node.host.produced == []
     assert len((await node.exchanges.Publish(request)).results) == 2
 

@@ -14,7 +14,7 @@ from raftmq.errors import Outcome, PreconditionFailed, RaftmqError, Unavailable
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.fan_out import Answers, complete, fan_out, is_error, partial
 from raftmq.v1 import broker_pb2, types_pb2
-from tests.node.broker.cluster import Node, refusal
+from tests.node.broker.cluster import Node, rejection
 
 Request = TypeVar("Request", bound=Message)
 
@@ -64,10 +64,10 @@ async def test_every_request_comes_through_one_door(pair: tuple[Node, Node], mon
     first, second = pair
     find = CallDispatcher._responders
 
-    def refuse(calls: CallDispatcher, name: str, request: Message) -> object:
+    def refuse(dispatcher: CallDispatcher, name: str, request: Message) -> object:
         if getattr(request, "topic", "") == "orders":
             raise PreconditionFailed("refused at the door")
-        return find(calls, name, request)
+        return find(dispatcher, name, request)
 
     monkeypatch.setattr(CallDispatcher, "_responders", refuse)
     produce = broker_pb2.ProduceRequest(topic="orders", partition=0, records=[types_pb2.Record(value=b"v")])
@@ -75,10 +75,10 @@ async def test_every_request_comes_through_one_door(pair: tuple[Node, Node], mon
     subscription = broker_pb2.Subscription(topic="orders", partition=0, offset=0)
     subscribe = broker_pb2.SubscribeRequest(subscription=subscription, records=1)
     refused: list[RaftmqError] = [
-        await refusal(first.broker.Produce(produce)),
-        await refusal(second.broker.Fetch(fetch)),
-        await refusal(first.broker.ListOffsets(broker_pb2.ListOffsetsRequest(topic="orders"))),
-        await refusal(anext(aiter(first.broker.Subscribe(stream_of(subscribe))))),
+        await rejection(first.broker.Produce(produce)),
+        await rejection(second.broker.Fetch(fetch)),
+        await rejection(first.broker.ListOffsets(broker_pb2.ListOffsetsRequest(topic="orders"))),
+        await rejection(anext(aiter(first.broker.Subscribe(stream_of(subscribe))))),
     ]
     with pytest.raises(PreconditionFailed) as caught:
         await first.calls.serve("/raftmq.v1.Broker/Fetch", fetch.SerializeToString(), None, ANONYMOUS, forwarded=True)

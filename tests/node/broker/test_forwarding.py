@@ -25,7 +25,7 @@ from raftmq.errors import (
 from raftmq.node.broker.dispatch.routing import Forwarder
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, types_pb2
 from tests.clock import LoopClock
-from tests.node.broker.cluster import LEADER_WAIT_S, LEADERS, Node, refusal, running
+from tests.node.broker.cluster import LEADER_WAIT_S, LEADERS, Node, rejection, running
 
 Pair = tuple[Node, Node]
 PRODUCE = "/raftmq.v1.Broker/Produce"
@@ -61,7 +61,7 @@ async def test_what_the_first_node_chose_is_what_the_second_gets(pair: Pair) -> 
 
 
 async def test_who_asks_not_to_be_forwarded_is_told_the_leader(pair: Pair) -> None:
-    error = await refusal(pair[0].broker.Produce(produce(no_forward=True)))
+    error = await rejection(pair[0].broker.Produce(produce(no_forward=True)))
     assert type(error) is NotLeader
     assert error.metadata == {"leader_node": "2", "leader_epoch": "7"}
     assert error.outcome is Outcome.NOT_APPLIED
@@ -72,7 +72,7 @@ async def test_nodes_that_point_at_each_other_do_not_loop(pair: Pair, clock: Loo
     first, second = pair
     first.host.leaders[GroupId(2)], second.host.leaders[GroupId(2)] = NodeId(2), NodeId(1)
     first.host.on_leader_asked = clock.at_call(4, LEADER_WAIT_S)
-    error = await refusal(first.broker.Produce(produce()))
+    error = await rejection(first.broker.Produce(produce()))
     assert type(error) is NoLeader  # NOT_LEADER is only for those who asked not to be forwarded
     assert error.outcome is Outcome.NOT_APPLIED
     assert {node for node, _, _ in first.hops} == {2}
@@ -117,7 +117,7 @@ async def test_without_a_leader_the_answer_is_early_and_says_that_nothing_happen
 ) -> None:
     del node.host.leaders[GroupId(1)]
     node.host.on_leader_asked = clock.at_call(3, 55)
-    error = await refusal(node.broker.Produce(produce(0), timeout=60))
+    error = await rejection(node.broker.Produce(produce(0), timeout=60))
     assert type(error) is NoLeader  # a bare DEADLINE_EXCEEDED would have no trailers
     assert not grpc_status.is_bare(error)
     assert error.outcome is Outcome.NOT_APPLIED
@@ -127,7 +127,7 @@ async def test_without_a_leader_a_call_that_must_stay_is_refused_at_once(node: N
     del node.host.leaders[GroupId(1)]
     looks: list[GroupId] = []
     node.host.on_leader_asked = looks.append
-    error = await refusal(node.broker.Produce(produce(0, no_forward=True)))
+    error = await rejection(node.broker.Produce(produce(0, no_forward=True)))
     assert type(error) is NoLeader
     assert looks == [GroupId(1)]
 
@@ -135,7 +135,7 @@ async def test_without_a_leader_a_call_that_must_stay_is_refused_at_once(node: N
 async def test_a_node_that_is_down_counts_as_no_leader(clock: LoopClock) -> None:
     async with running(1, leaders=LEADERS) as [node]:
         node.host.on_leader_asked = clock.at_call(4, LEADER_WAIT_S)
-        error = await refusal(node.broker.Produce(produce()))
+        error = await rejection(node.broker.Produce(produce()))
         assert type(error) is Unavailable
         assert error.outcome is Outcome.NOT_APPLIED
         assert len(node.hops) > 1
@@ -162,7 +162,7 @@ async def test_a_leader_that_could_not_take_it_is_asked_again(pair: Pair, error:
 async def test_what_may_have_happened_is_told_and_not_tried_again(pair: Pair, error: RaftmqError) -> None:
     first, second = pair
     second.host.errors = [error]
-    told = await refusal(first.broker.Produce(produce()))
+    told = await rejection(first.broker.Produce(produce()))
     assert (type(told), told.outcome, told.metadata) == (type(error), error.outcome, error.metadata)
     assert len(first.hops) == 1
 
@@ -177,7 +177,7 @@ async def test_a_read_is_tried_again_whatever_became_of_the_first(pair: Pair) ->
 async def test_what_only_reads_has_surely_applied_nothing(pair: Pair) -> None:
     first, second = pair
     second.host.errors = [DeadlineExceeded("late", outcome=Outcome.UNKNOWN)]
-    error = await refusal(first.broker.Fetch(broker_pb2.FetchRequest(topic="orders", partition=1, offset=0)))
+    error = await rejection(first.broker.Fetch(broker_pb2.FetchRequest(topic="orders", partition=1, offset=0)))
     assert (type(error), error.outcome) == (DeadlineExceeded, Outcome.NOT_APPLIED)
 
 
@@ -185,8 +185,10 @@ async def test_a_handler_that_never_ends_is_cut_off_in_time(pair: Pair, clock: L
     first, second = pair
     second.host.on_stuck = partial(clock.advance, 60)
     second.host.stuck = True
-    written = await refusal(first.broker.Produce(produce(), timeout=60))
-    read = await refusal(first.broker.Fetch(broker_pb2.FetchRequest(topic="orders", partition=1, offset=0), timeout=60))
+    written = await rejection(first.broker.Produce(produce(), timeout=60))
+    read = await rejection(
+        first.broker.Fetch(broker_pb2.FetchRequest(topic="orders", partition=1, offset=0), timeout=60)
+    )
     assert (type(written), written.outcome) == (DeadlineExceeded, Outcome.UNKNOWN)
     assert (type(read), read.outcome) == (DeadlineExceeded, Outcome.NOT_APPLIED)
     assert not grpc_status.is_bare(written)

@@ -30,7 +30,7 @@ def log_row(offset: int, *values: bytes) -> BatchRow:
     return BatchRow(Offset(offset), len(values), LogIndex(offset + 1), TERM, 5, header, batch.records)
 
 
-def base_row(position: int, *found: tuple[int, bytes]) -> BatchRow:
+def segment_row(position: int, *found: tuple[int, bytes]) -> BatchRow:
     """Records of a base, for a reader at `position`."""
     rows = [(record_key(offset), encode_record(types_pb2.Record(value=value), offset, 5)[0]) for offset, value in found]
     (made,) = sparse_batches(rows, Offset(position))
@@ -50,7 +50,7 @@ def give(node: Node, rows: Sequence[BatchRow], following: int) -> None:
     node.host.fetch = found  # type: ignore[method-assign, assignment]
 
 
-ROWS = (base_row(2, (4, b"a"), (9, b"b")), log_row(13, b"c", b"d"), log_row(16, b"e"))
+ROWS = (segment_row(2, (4, b"a"), (9, b"b")), log_row(13, b"c", b"d"), log_row(16, b"e"))
 
 
 async def test_who_can_skip_gaps_is_told_of_them_and_misses_no_offset(node: Node) -> None:

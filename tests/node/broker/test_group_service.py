@@ -24,7 +24,7 @@ from raftmq.errors import (
 from raftmq.node.broker import groups
 from raftmq.v1 import broker_pb2, groups_pb2, types_pb2
 from tests.clock import LoopClock
-from tests.node.broker.cluster import LEADER_WAIT_S, ORDERS, SINGLE, Node, refusal
+from tests.node.broker.cluster import LEADER_WAIT_S, ORDERS, SINGLE, Node, rejection
 from tests.node.broker.fakes import image_of
 from tests.support.broker.group_service import COORDINATORS, commit, committed, join, lead
 
@@ -48,11 +48,11 @@ async def test_offsets_are_committed_one_by_one_and_read_back(node: Node) -> Non
         ("orders", 9, "UNKNOWN_PARTITION"), ("nothing", 0, "UNKNOWN_TOPIC"),
     ]  # fmt: skip
     assert await committed(node) == {("orders", 0): 5}
-    back = await refusal(node.groups.CommitOffsets(commit(("orders", 0, 4), member_id="a", member_epoch=1)))
+    back = await rejection(node.groups.CommitOffsets(commit(("orders", 0, 4), member_id="a", member_epoch=1)))
     assert isinstance(back, PreconditionFailed)
-    stranger = await refusal(node.groups.CommitOffsets(commit(("orders", 0, 9), member_id="b", member_epoch=1)))
-    assert isinstance(stranger, UnknownMember)
-    outsider = await refusal(node.groups.CommitOffsets(commit(("orders", 0, 9))))
+    non_member = await rejection(node.groups.CommitOffsets(commit(("orders", 0, 9), member_id="b", member_epoch=1)))
+    assert isinstance(non_member, UnknownMember)
+    outsider = await rejection(node.groups.CommitOffsets(commit(("orders", 0, 9))))
     assert isinstance(outsider, GroupNotEmpty)
     assert await committed(node) == {("orders", 0): 5}
 
@@ -62,7 +62,7 @@ async def test_a_group_goes_with_its_offsets_but_not_while_it_has_members(node: 
     await join(node)
     await node.groups.CommitOffsets(commit(("orders", 0, 5), member_id="a", member_epoch=1))
     delete = groups_pb2.DeleteConsumerGroupRequest(group="g")
-    assert isinstance(await refusal(node.groups.DeleteConsumerGroup(delete)), GroupNotEmpty)
+    assert isinstance(await rejection(node.groups.DeleteConsumerGroup(delete)), GroupNotEmpty)
     await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1, leave=True))
     described = await node.groups.DescribeConsumerGroup(
         groups_pb2.DescribeConsumerGroupRequest(group="g", without_lag=True)
@@ -70,8 +70,10 @@ async def test_a_group_goes_with_its_offsets_but_not_while_it_has_members(node: 
     assert not described.members
     assert [(partition.partition, partition.committed_offset) for partition in described.partitions] == [(0, 5)]
     await node.groups.DeleteConsumerGroup(delete)
-    assert isinstance(await refusal(node.groups.DeleteConsumerGroup(delete)), UnknownGroup)
-    assert isinstance(await refusal(node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g"))), UnknownGroup)
+    assert isinstance(await rejection(node.groups.DeleteConsumerGroup(delete)), UnknownGroup)
+    assert isinstance(
+        await rejection(node.groups.FetchOffsets(groups_pb2.FetchOffsetsRequest(group="g"))), UnknownGroup
+    )
 
 
 async def test_offsets_of_a_topic_that_the_group_has_left_go_while_it_reads_others(node: Node) -> None:
@@ -81,7 +83,7 @@ async def test_offsets_of_a_topic_that_the_group_has_left_go_while_it_reads_othe
     offsets = ("orders", 0, 5), (SINGLE.name, 0, 7)
     await node.groups.CommitOffsets(commit(offsets[0], member_id="a", member_epoch=1))
     left = groups_pb2.DeleteOffsetsRequest(group="g", topic=groups_pb2.TopicPartitions(topic="orders"))
-    assert "members of group g read topic orders" in str(await refusal(node.groups.DeleteOffsets(left)))
+    assert "members of group g read topic orders" in str(await rejection(node.groups.DeleteOffsets(left)))
     await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1, leave=True))
     await node.groups.CommitOffsets(commit(offsets[1]))
     await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="b", topics=[SINGLE.name]))
@@ -96,7 +98,7 @@ async def test_a_reset_leaves_its_note_beside_each_offset(node: Node, monkeypatc
     await node.groups.CommitOffsets(commit(("orders", 0, 0)))
     with monkeypatch.context() as patched:
         patched.setattr(groups, "COMMIT_BYTES_MAX", 5)
-        refused = await refusal(node.groups.ResetOffsets(reset))
+        refused = await rejection(node.groups.ResetOffsets(reset))
     assert (type(refused), refused.field) == (MessageTooLarge, "metadata")
     for metadata in ("by ann", ""):
         reset.metadata = metadata
@@ -127,7 +129,7 @@ async def test_where_there_are_no_groups_none_is_known_and_none_is_made_by_askin
         node.groups.DescribeConsumerGroup(groups_pb2.DescribeConsumerGroupRequest(group="g")),
         node.groups.DeleteConsumerGroup(groups_pb2.DeleteConsumerGroupRequest(group="g")),
     ):
-        assert isinstance(await refusal(request), UnknownGroup)
+        assert isinstance(await rejection(request), UnknownGroup)
     assert not (await node.groups.ListConsumerGroups(groups_pb2.ListConsumerGroupsRequest())).groups
     assert node.groups_host.entries == 0
 
@@ -137,7 +139,10 @@ async def test_members_know_better_than_a_node_that_has_not_heard_of_any_group_y
     lead(node)
     heartbeat = groups_pb2.HeartbeatRequest(group="g", member_id="a", member_epoch=1)
     fetch = groups_pb2.FetchOffsetsRequest(group="g", member_id="a", member_epoch=1)
-    for refused in (await refusal(node.groups.Heartbeat(heartbeat)), await refusal(node.groups.FetchOffsets(fetch))):
+    for refused in (
+        await rejection(node.groups.Heartbeat(heartbeat)),
+        await rejection(node.groups.FetchOffsets(fetch)),
+    ):
         assert isinstance(refused, UnknownMember), refused
 
 
@@ -181,7 +186,7 @@ async def test_what_was_of_a_deleted_topic_is_not_taken_for_the_same_of_another_
             "topic_id",
         ),
     ):
-        refused = await refusal(call)
+        refused = await rejection(call)
         assert (type(refused), refused.field) == (UnknownTopic, field)
 
 
@@ -195,9 +200,9 @@ async def test_what_is_wrong_is_named(node: Node) -> None:
         (node.groups.CommitOffsets(commit()), "offsets"),
         (node.groups.CommitOffsets(commit(("orders", 0, 1), member_epoch=1)), "member_epoch"),
     ):
-        refused = await refusal(request)
+        refused = await rejection(request)
         assert (type(refused), refused.field) == (InvalidArgument, field)
-    unknown = await refusal(node.groups.CommitOffsets(commit(("nothing", 0, 1), member_id="a", member_epoch=1)))
+    unknown = await rejection(node.groups.CommitOffsets(commit(("nothing", 0, 1), member_id="a", member_epoch=1)))
     assert isinstance(unknown, UnknownTopic)
 
 

@@ -12,7 +12,7 @@ from raftmq.errors import FencedProducer, InvalidArgument, NotReady, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import LeaderRetry
 from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.v1 import groups_pb2, types_pb2
-from tests.node.broker.cluster import Node, refusal
+from tests.node.broker.cluster import Node, rejection
 from tests.node.broker.fakes import FakeTransactions
 from tests.support.broker.group_service import commit, committed, join, lead
 from tests.support.broker.polling import poll, produce
@@ -99,7 +99,7 @@ async def test_nothing_is_committed_behind_the_end(node: Node, transactions: Fak
             )
 
     transactions.on_enlist = end_meanwhile
-    assert isinstance(await refusal(node.groups.CommitOffsets(request)), FencedProducer)
+    assert isinstance(await rejection(node.groups.CommitOffsets(request)), FencedProducer)
     assert not (await fetched(node)).offsets
 
 
@@ -119,10 +119,10 @@ async def test_what_was_enlisted_in_another_term_counts_no_more(node: Node, tran
 
 async def test_whoever_may_not_commit_takes_part_in_no_transaction(node: Node, transactions: FakeTransactions) -> None:
     await join(node)
-    stranger = commit(("orders", 0, 5), member_id="b", member_epoch=1, transaction=transaction())
-    assert isinstance(await refusal(node.groups.CommitOffsets(stranger)), UnknownMember)
+    outsider = commit(("orders", 0, 5), member_id="b", member_epoch=1, transaction=transaction())
+    assert isinstance(await rejection(node.groups.CommitOffsets(outsider)), UnknownMember)
     nameless = commit(("orders", 0, 5), member_id="a", member_epoch=1, transaction=types_pb2.Transaction(id="billing"))
-    refused: RaftmqError = await refusal(node.groups.CommitOffsets(nameless))
+    refused: RaftmqError = await rejection(node.groups.CommitOffsets(nameless))
     assert isinstance(refused, InvalidArgument)
     assert refused.field == "transaction.producer_id"
     assert not transactions.enlisted

@@ -51,11 +51,13 @@ def info(number: int) -> PeerInfo:
 
 
 @asynccontextmanager
-async def way_to(calls: CallDispatcher, counts: CallCounts) -> AsyncIterator[Forwarder]:
-    """From node 2 to node 1, which answers with `calls`."""
+async def way_to(dispatcher: CallDispatcher, counts: CallCounts) -> AsyncIterator[Forwarder]:
+    """From node 2 to node 1, which answers with `dispatcher`."""
 
     async def serve(call: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
-        response = await calls.serve(call.method, call.request, call.remaining_ms or None, ANONYMOUS, forwarded=True)
+        response = await dispatcher.serve(
+            call.method, call.request, call.remaining_ms or None, ANONYMOUS, forwarded=True
+        )
         return peer_pb2.ForwardResponse(response=response)
 
     async def identify(_request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:

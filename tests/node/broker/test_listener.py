@@ -22,7 +22,7 @@ from raftmq.node.broker import CallCounts, ClientServer
 from raftmq.node.interfaces import BatchRow
 from raftmq.node.net.interceptor import Context, guarded, told
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
-from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, refusal
+from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, rejection
 
 PRODUCE = "/raftmq.v1.Broker/Produce"
 SECRET = "the password is swordfish"
@@ -36,7 +36,7 @@ def produce(size: int = 1) -> broker_pb2.ProduceRequest:
 
 async def test_an_error_of_raftmq_arrives_whole(node: Node) -> None:
     node.host.errors = [NotEnoughReplicas("1 of 2", retry_after_ms=70, metadata={"in_sync": "1"})]
-    error = await refusal(node.broker.Produce(produce()))
+    error = await rejection(node.broker.Produce(produce()))
     assert type(error) is NotEnoughReplicas
     assert (error.message, error.retry_after_ms, error.metadata) == ("1 of 2", 70, {"in_sync": "1"})
 
@@ -44,7 +44,7 @@ async def test_an_error_of_raftmq_arrives_whole(node: Node) -> None:
 async def test_a_bug_is_told_by_its_id_alone(node: Node) -> None:
     node.host.errors = [ValueError(SECRET)]
     with capture_logs() as logs:
-        error = await refusal(node.broker.Produce(produce()))
+        error = await rejection(node.broker.Produce(produce()))
     assert (type(error), error.outcome) == (InternalError, Outcome.UNKNOWN)
     assert SECRET not in repr((error.message, error.metadata))
     [logged] = logs
@@ -56,14 +56,14 @@ async def test_a_bug_is_told_by_its_id_alone(node: Node) -> None:
 async def test_a_timeout_inside_is_a_bug_and_not_a_deadline(node: Node) -> None:
     node.host.errors = [TimeoutError(SECRET)]
     with capture_logs():
-        error = await refusal(node.broker.Produce(produce()))
+        error = await rejection(node.broker.Produce(produce()))
     assert type(error) is InternalError
 
 
 async def test_calls_are_counted_by_method_and_end(node: Node) -> None:
     node.host.errors = [NotEnoughReplicas("x"), NotEnoughReplicas("y")]
     for _ in range(2):
-        await refusal(node.broker.Produce(produce()))
+        await rejection(node.broker.Produce(produce()))
     await node.broker.Produce(produce())
     await node.broker.GetServerInfo(broker_pb2.GetServerInfoRequest())
     assert node.server.counts.snapshot() == {
@@ -75,14 +75,14 @@ async def test_calls_are_counted_by_method_and_end(node: Node) -> None:
 
 async def test_an_unknown_method_is_said_to_be_unimplemented(node: Node) -> None:
     call = node.channel.unary_unary("/raftmq.v1.Broker/Nothing", request_serializer=None, response_deserializer=None)
-    error = await refusal(call(b""))
+    error = await rejection(call(b""))
     assert (type(error), error.outcome) == (Unimplemented, Outcome.NOT_APPLIED)
     assert "/raftmq.v1.Broker/Nothing" in error.message
     assert node.server.counts.snapshot() == {("unknown", "UNIMPLEMENTED"): 1}
 
 
 async def test_a_request_above_the_limit_is_refused_and_the_next_is_served(node: Node) -> None:
-    error = await refusal(node.broker.Produce(produce(MAX_MESSAGE_BYTES)))
+    error = await rejection(node.broker.Produce(produce(MAX_MESSAGE_BYTES)))
     assert type(error) is MessageTooLarge
     assert node.host.produced == []
     await node.broker.Produce(produce())
@@ -90,7 +90,7 @@ async def test_a_request_above_the_limit_is_refused_and_the_next_is_served(node:
 
 async def test_a_compressed_request_is_measured_as_it_will_be(node: Node) -> None:
     """Two mebibytes of zeros are two kilobytes on the wire."""
-    error = await refusal(node.broker.Produce(produce(MAX_MESSAGE_BYTES), compression=grpc.Compression.Gzip))
+    error = await rejection(node.broker.Produce(produce(MAX_MESSAGE_BYTES), compression=grpc.Compression.Gzip))
     assert type(error) is MessageTooLarge
     await node.broker.Produce(produce())
 
@@ -112,7 +112,7 @@ async def test_too_many_calls_at_once_are_refused(node: Node) -> None:
         call = channel.unary_unary(PRODUCE, request_serializer=None, response_deserializer=None)
         held = call(produce().SerializeToString())
         await entered.wait()
-        error = await refusal(call(produce().SerializeToString()))
+        error = await rejection(call(produce().SerializeToString()))
         held.cancel()
     await server.stop(0)
     assert type(error) is Overloaded
@@ -258,7 +258,7 @@ async def test_a_call_under_way_may_end_while_the_listener_stops(node: Node) -> 
     leave.set()
     assert (await call).receipt.count == 1
     await stopping
-    error = await refusal(node.broker.Produce(produce(), timeout=2))
+    error = await rejection(node.broker.Produce(produce(), timeout=2))
     assert status.is_bare(error)
     assert [one.group for one in node.host.produced] == [GroupId(1)]
 

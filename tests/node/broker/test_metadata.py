@@ -11,7 +11,7 @@ from raftmq.node.broker.queues.receive import pack_token
 from raftmq.settings import TopicSettings
 from raftmq.v1 import admin_pb2, broker_pb2, queue_pb2
 from tests.clock import LoopClock
-from tests.node.broker.cluster import FACTS, LEADER_WAIT_S, ORDERS, SINGLE, Node, refusal
+from tests.node.broker.cluster import FACTS, LEADER_WAIT_S, ORDERS, SINGLE, Node, rejection
 from tests.node.broker.fakes import CLUSTER_ID, image_of, topic_record
 
 
@@ -71,7 +71,7 @@ async def test_a_known_producer_gets_its_next_epoch(node: Node) -> None:
 
 async def test_a_producer_without_epochs_left_must_ask_for_an_id(node: Node) -> None:
     request = broker_pb2.InitProducerRequest(producer_id=7, producer_epoch=2**31 - 1)
-    error = await refusal(node.broker.InitProducer(request))
+    error = await rejection(node.broker.InitProducer(request))
     assert (type(error), error.field) == (PreconditionFailed, "producer_epoch")
 
 
@@ -97,7 +97,7 @@ async def test_a_topic_is_created_as_it_was_asked_for(node: Node) -> None:
 
 async def test_what_the_controller_refuses_is_told(node: Node) -> None:
     node.cluster.error = AlreadyExists("topic new exists", field="name")
-    error = await refusal(node.admin.CreateTopic(admin_pb2.CreateTopicRequest(name="new")))
+    error = await rejection(node.admin.CreateTopic(admin_pb2.CreateTopicRequest(name="new")))
     assert (type(error), error.field, error.outcome) == (AlreadyExists, "name", Outcome.NOT_APPLIED)
 
 
@@ -117,7 +117,7 @@ async def test_a_node_whose_metadata_is_of_the_past_never_says_that_a_topic_does
     """Right after a start, and while there is no controller, it cannot tell: clients would take it at its word."""
     node.cluster.current = False
     node.cluster.on_current_asked = clock.at_call(2, LEADER_WAIT_S)
-    error = await refusal(getattr(getattr(node, service), method)(request_))
+    error = await rejection(getattr(getattr(node, service), method)(request_))
     assert type(error) is NotReady
     assert (error.outcome, error.retriable) == (Outcome.NOT_APPLIED, True)
     known = await node.broker.ListOffsets(broker_pb2.ListOffsetsRequest(topic="single"))
@@ -136,7 +136,7 @@ async def test_a_node_that_replays_its_metadata_lists_no_topics_until_it_knows_t
 ) -> None:
     """A new client would take what is missing for what does not exist."""
     node.cluster.current = False
-    assert type(await refusal(getattr(getattr(node, service), method)(request_))) is NotReady
+    assert type(await rejection(getattr(getattr(node, service), method)(request_))) is NotReady
     looks: list[int] = []
 
     def replaying() -> bool:

@@ -10,7 +10,7 @@ from raftmq.core.records.batch import make_batch
 from raftmq.errors import NoLeader, NotLeader, Outcome, PreconditionFailed, Unavailable
 from raftmq.v1 import broker_pb2, types_pb2
 from tests.clock import LoopClock
-from tests.node.broker.cluster import LEADER_WAIT_S, Node, refusal
+from tests.node.broker.cluster import LEADER_WAIT_S, Node, rejection
 from tests.node.broker.fakes import TERM
 
 Pair = tuple[Node, Node]
@@ -64,7 +64,7 @@ async def test_a_missing_leader_is_waited_for_in_vain(pair: Pair, clock: LoopClo
     first = pair[0]
     del first.host.leaders[GroupId(3)]
     first.host.on_leader_asked = clock.at_call(6, LEADER_WAIT_S)
-    error = await refusal(first.broker.ListOffsets(asked()))
+    error = await rejection(first.broker.ListOffsets(asked()))
     assert (type(error), error.outcome) == (NoLeader, Outcome.NOT_APPLIED)
 
 
@@ -72,7 +72,7 @@ async def test_an_error_that_will_not_pass_ends_the_wait(pair: Pair) -> None:
     first, second = pair
     del first.host.leaders[GroupId(3)]
     second.host.errors = [PreconditionFailed("never")]
-    error = await refusal(first.broker.ListOffsets(asked()))
+    error = await rejection(first.broker.ListOffsets(asked()))
     assert type(error) is PreconditionFailed
     assert len(first.hops) == 1
 

@@ -17,7 +17,7 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.v1 import cluster_pb2 as wire
-from tests.node.broker.cluster import Node, refusal
+from tests.node.broker.cluster import Node, rejection
 
 REFUSED: list[tuple[str, Any, type[RaftmqError], str]] = [
     ("AddNode", wire.AddNodeRequest(), InvalidArgument, "node_id"),
@@ -48,7 +48,7 @@ async def test_what_cannot_be_is_refused_by_field(
     node: Node, method: str, request_: Any, error: type[RaftmqError], field: str
 ) -> None:
     before = node.cluster.image
-    refused = await refusal(getattr(node.operators, method)(request_))
+    refused = await rejection(getattr(node.operators, method)(request_))
     assert (type(refused), refused.field) == (error, field)
     assert node.cluster.image is before
 
@@ -67,7 +67,7 @@ async def test_an_operation_is_checked_begun_listed_and_cancelled(node: Node) ->
     assert (await node.operators.GetOperation(wire.GetOperationRequest(operation_id=1))).operation == begun
     cancelled = await node.operators.CancelOperation(wire.CancelOperationRequest(operation_id=1))
     assert cancelled.operation.state == wire.OPERATION_STATE_CANCELLING
-    busy = await refusal(node.operators.RepairNode(wire.RepairNodeRequest(node_id=3)))
+    busy = await rejection(node.operators.RepairNode(wire.RepairNodeRequest(node_id=3)))
     assert isinstance(busy, PreconditionFailed)
 
 

@@ -50,11 +50,11 @@ class Copied(Queue):
 
     def copy(self) -> None:
         """Once: what is parked meanwhile is left."""
-        letters = DeadLetters(self.assembly(self.lead).view, self)
+        letters = DeadLetters(self.node_core(self.lead).view, self)
         self.do(self.lead, letters.copy(GROUP, QueueId(self.known.id), OffsetSet()))
 
     async def park_again(self) -> None:
-        queues, group = self.assembly(self.lead).queues, self.known
+        queues, group = self.node_core(self.lead).queues, self.known
         leader = await queues.group(GROUP, group)
         await leader.execute(commands.Redrive(leader.queue, [0]), 5_000)
         received = await receive(queues, group)

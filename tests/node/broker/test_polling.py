@@ -16,7 +16,7 @@ from raftmq.node.broker import poll as polling
 from raftmq.node.broker.dispatch.deadlines import LeaderRetry
 from raftmq.node.broker.poll import PollMethod
 from raftmq.v1 import broker_pb2, groups_pb2, types_pb2
-from tests.node.broker.cluster import LEADERS, ORDERS, Node, refusal, running
+from tests.node.broker.cluster import LEADERS, ORDERS, Node, rejection, running
 from tests.node.broker.fakes import image_of, topic_record
 from tests.support.broker.group_service import commit, committed, join, lead
 from tests.support.broker.polling import poll, produce
@@ -73,7 +73,7 @@ async def test_plain_records_that_cannot_be_read_hide_no_others(node: Node) -> N
     await produce(node, 0, b"c")
     first = await poll(node)
     assert ([record.offset for record in first.records], first.next.offset) == ([0, 1], 2)
-    lost = await refusal(poll(node, positions=[first.next]))
+    lost = await rejection(poll(node, positions=[first.next]))
     assert isinstance(lost, DataLoss)
     assert lost.metadata == {"next_offset": "5", "topic": "orders", "partition": "0"}
     first.next.offset = 5
@@ -189,8 +189,8 @@ async def test_who_is_no_member_gets_nothing(node: Node) -> None:
     lead(node)
     await join(node)
     await produce(node, 0, b"a")
-    assert isinstance(await refusal(poll(node, member="b")), UnknownMember)
-    assert isinstance(await refusal(poll(node, epoch=7)), StaleMember)
+    assert isinstance(await rejection(poll(node, member="b")), UnknownMember)
+    assert isinstance(await rejection(poll(node, epoch=7)), StaleMember)
     late = await node.groups.Heartbeat(groups_pb2.HeartbeatRequest(group="g", member_id="b", topics=["single"]))
     assert not (await poll(node, member="b", epoch=late.member_epoch)).records
 
@@ -237,9 +237,11 @@ async def test_what_was_polled_is_committed_of_no_other_topic(node: Node) -> Non
     await produce(node, 0, b"a")
     given = (await poll(node)).next
     assert given.topic_id == ORDERS.topic_id
-    anew = topic_record("orders", [1, 2, 3], topic_id=9)
-    node.cluster.image = image_of(*(anew if topic == ORDERS else topic for topic in node.cluster.image.topics.values()))
-    refused = await refusal(
+    recreated = topic_record("orders", [1, 2, 3], topic_id=9)
+    node.cluster.image = image_of(
+        *(recreated if topic == ORDERS else topic for topic in node.cluster.image.topics.values())
+    )
+    refused = await rejection(
         node.groups.CommitOffsets(
             groups_pb2.CommitOffsetsRequest(group="g", member_id="a", member_epoch=1, offsets=[given])
         )
@@ -258,7 +260,7 @@ async def test_what_was_polled_is_committed_of_no_other_topic(node: Node) -> Non
 )
 async def test_what_is_wrong_with_a_poll_is_named(node: Node, values: dict[str, Any], field: str) -> None:
     lead(node)
-    refused = await refusal(poll(node, **values))
+    refused = await rejection(poll(node, **values))
     assert (type(refused), refused.field) == (InvalidArgument, field)
 
 
@@ -270,6 +272,6 @@ async def test_a_position_behind_the_end_names_its_partition(node: Node, monkeyp
     await join(node)
     monkeypatch.setattr(node.host, "fetch", fetch)
     lost = groups_pb2.OffsetToCommit(topic="orders", partition=2, offset=9)
-    refused = await refusal(poll(node, positions=[lost]))
+    refused = await rejection(poll(node, positions=[lost]))
     assert isinstance(refused, OffsetOutOfRange)
     assert (refused.metadata["topic"], refused.metadata["partition"]) == ("orders", "2")

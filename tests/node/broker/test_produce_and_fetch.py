@@ -10,7 +10,7 @@ from raftmq.errors import DeadlineExceeded, LeadershipLost, NotEnoughReplicas, N
 from raftmq.node.broker.dispatch import deadlines
 from raftmq.node.replica.leader.append import Acks
 from raftmq.v1 import broker_pb2, types_pb2
-from tests.node.broker.cluster import LEADERS, Node, refusal, running
+from tests.node.broker.cluster import LEADERS, Node, rejection, running
 from tests.node.broker.fakes import CLUSTER_ID, TERM, Asked
 from tests.support.broker.produce_and_fetch import keys_of
 
@@ -166,7 +166,7 @@ async def test_any_replica_in_sync_answers_where_that_is_asked_for(pair: tuple[N
     first.host.behind = True
     assert (await first.broker.Fetch(asked)).header.node_id == 2
     asked.no_forward = True
-    assert type(await refusal(first.broker.Fetch(asked))) is NotLeader
+    assert type(await rejection(first.broker.Fetch(asked))) is NotLeader
     assert second.host.replica_reads == []
 
 
@@ -183,7 +183,7 @@ async def test_partitions_fail_by_themselves(pair: tuple[Node, Node]) -> None:
 async def test_if_all_fail_so_does_the_call_and_says_what_may_have_happened(node: Node) -> None:
     node.host.leaders[GroupId(2)] = node.host.me
     node.host.errors = [NotEnoughReplicas("x"), LeadershipLost("gone"), NotEnoughReplicas("y")]
-    error = await refusal(node.broker.Produce(Produce(topic="orders", records=of_everybody(40))))
+    error = await rejection(node.broker.Produce(Produce(topic="orders", records=of_everybody(40))))
     assert (type(error), error.outcome) == (LeadershipLost, Outcome.UNKNOWN)
 
 
@@ -200,7 +200,7 @@ async def test_what_only_some_partitions_have_is_not_said_to_be_done(
     """Or nobody would send again what the others refused."""
     node.host.leaders[GroupId(2)] = node.host.me
     node.host.errors = [DeadlineExceeded("a replica is slow", outcome=Outcome.APPLIED) for _ in range(2)] + [last]
-    error = await refusal(node.broker.Produce(Produce(topic="orders", records=of_everybody(40))))
+    error = await rejection(node.broker.Produce(Produce(topic="orders", records=of_everybody(40))))
     assert (type(error), error.outcome) == (DeadlineExceeded, outcome)
 
 
@@ -218,7 +218,7 @@ async def test_a_least_watermark_is_waited_for(node: Node) -> None:
     assert len((await node.broker.Fetch(read)).batches) == 1
     read.min_offset += 1
     read.max_wait.FromSeconds(7)
-    error = await refusal(node.broker.Fetch(read, timeout=60))
+    error = await rejection(node.broker.Fetch(read, timeout=60))
     assert (type(error), error.retriable) == (NotReady, True)
     assert node.host.least[0] == (GroupId(1), Offset(1), 5_000)
 

@@ -37,7 +37,7 @@ from raftmq.node.broker.produce import IN_FLIGHT_BYTES_MAX, IN_FLIGHT_MAX
 from raftmq.node.replica.leader.append import Ack, AppendRequest
 from raftmq.node.replica.resources import MemoryBudget
 from raftmq.v1 import broker_pb2, broker_pb2_grpc, types_pb2
-from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, open_streams, refusal, running
+from tests.node.broker.cluster import MAX_MESSAGE_BYTES, Node, open_streams, rejection, running
 from tests.support.broker.produce_and_fetch import keys_of
 
 METHOD = "/raftmq.v1.Broker/ProduceStream"
@@ -325,16 +325,16 @@ async def test_what_is_in_flight_is_bounded_in_batches_and_bytes(
     """The next request is not read before there is room, however much the client has sent."""
     original = node.host.append
     held, full = asyncio.Event(), asyncio.Event()
-    under_way, peak = 0, 0
+    in_flight, peak = 0, 0
 
     async def slow(*args: object) -> object:
-        nonlocal under_way, peak
-        under_way += 1
-        peak = max(peak, under_way)
-        if under_way == most:
+        nonlocal in_flight, peak
+        in_flight += 1
+        peak = max(peak, in_flight)
+        if in_flight == most:
             full.set()
         await held.wait()
-        under_way -= 1
+        in_flight -= 1
         return await original(*args)  # type: ignore[arg-type]
 
     node.host.append = slow  # type: ignore[method-assign, assignment]
@@ -343,7 +343,7 @@ async def test_what_is_in_flight_is_bounded_in_batches_and_bytes(
         await full.wait()
         # Other calls get through meanwhile: the bound is each stream's own, and the loop is not starved.
         await node.broker.GetServerInfo(broker_pb2.GetServerInfoRequest())
-        assert under_way == most
+        assert in_flight == most
         held.set()
 
     found, _ = await asyncio.gather(results(node, requests(*(produce(bytes(size)) for _ in range(count)))), release())
@@ -356,7 +356,7 @@ async def test_bytes_that_are_no_message_end_the_stream_after_the_results_of_wha
     stream = call(iter([requests(produce())[0].SerializeToString(), b"\xff", b""]))
     first = await stream.read()
     assert Response.FromString(first).response.receipt.count == 1
-    error = await refusal(stream.read())
+    error = await rejection(stream.read())
     assert (type(error), error.outcome) == (InvalidArgument, Outcome.NOT_APPLIED)
     await results(node, requests(produce()))
     assert node.server.counts.snapshot() == {(METHOD, "INVALID_ARGUMENT"): 1, (METHOD, "OK"): 1}
@@ -381,7 +381,7 @@ async def test_a_node_that_stops_settles_what_is_under_way_and_ends_the_stream(n
     answer = await call.read()
     assert isinstance(answer, Response)
     assert answer.response.receipt.count == 1
-    error = await refusal(call.read())
+    error = await rejection(call.read())
     assert (type(error), error.retriable) == (ShuttingDown, True)
     await stopping
 

@@ -16,7 +16,7 @@ from raftmq.errors import NoLeader
 from raftmq.node.broker.broker_service import _Page
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import broker_pb2, types_pb2
-from tests.node.broker.cluster import Node, refusal
+from tests.node.broker.cluster import Node, rejection
 from tests.node.broker.fakes import TERM, FakeGroup, FakeMachine
 
 Pair = tuple[Node, Node]
@@ -147,7 +147,7 @@ async def test_a_leader_that_is_missing_is_said(pair: Pair) -> None:
     filled(pair, (1,), (2,), (3,))
     pair[1].host.errors = [NoLeader("elected a moment ago")]
     assert [number for number, _ in ids(await pair[0].broker.DescribeProducers(asked()))] == [0, 1, 2]
-    error = await refusal(pair[0].broker.DescribeProducers(asked(after=broker_pb2.ProducerPosition(partition=3))))
+    error = await rejection(pair[0].broker.DescribeProducers(asked(after=broker_pb2.ProducerPosition(partition=3))))
     assert (error.reason, error.field) == ("UNKNOWN_PARTITION", "after.partition")
 
 

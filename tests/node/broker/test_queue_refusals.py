@@ -16,14 +16,14 @@ from raftmq.common.auth.callers import ANONYMOUS
 from raftmq.common.ids import GroupId, NodeId, Offset
 from raftmq.core.metadata.features import CLUSTER_VERSION
 from raftmq.core.metadata.queue_groups import QueueGroupRecord, QueueGroupSet
-from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueOp, Refusal, Refused, Seek, Sought
+from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueOp, Rejected, RejectReason, Seek, Sought
 from raftmq.errors import DeadlineExceeded, NotLeader, Outcome, RaftmqError, Unavailable, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.queues.receive import pack_token
 from raftmq.node.replica.queues.peek import ParkedFilter, RedriveCount, RedriveRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
-from tests.node.broker.cluster import Node, refusal, running
+from tests.node.broker.cluster import Node, rejection, running
 from tests.node.broker.fakes import FakeQueues
 
 TOKEN = pack_token(0, 1, 7, bytes(16))
@@ -232,7 +232,7 @@ async def test_a_redrive_tells_of_each_partition_and_fails_where_all_do(
         (0, 2, ""), (1, 0, "UNAVAILABLE"), (2, 2, ""),
     ]  # fmt: skip
     answers(monkeypatch, "redrive", lambda *_: refused)
-    error = await refusal(node.queue.Redrive(asked("Redrive")))
+    error = await rejection(node.queue.Redrive(asked("Redrive")))
     assert (error.reason, error.outcome) == ("UNAVAILABLE", Outcome.UNKNOWN)
 
 
@@ -243,7 +243,7 @@ async def test_a_seek_or_resume_of_a_group_that_is_gone_did_not_succeed(
 
     def answer(group_id: GroupId, _: QueueGroupRecord, op: QueueOp, _ms: int) -> QueueAnswer:
         if group_id == 2:
-            return Refused(Refusal.UNKNOWN_GROUP)
+            return Rejected(RejectReason.UNKNOWN_GROUP)
         return Sought(Offset(4)) if isinstance(op, Seek) else DONE
 
     answers(monkeypatch, "execute", answer)
@@ -254,7 +254,7 @@ async def test_a_seek_or_resume_of_a_group_that_is_gone_did_not_succeed(
     resumed = await node.queue.ResumeGroup(asked("ResumeGroup"))
     assert [(failure.partition, failure.error.reason) for failure in resumed.failures] == [(1, "UNKNOWN_QUEUE_GROUP")]
     for name in ("SeekGroup", "ResumeGroup"):
-        assert isinstance(await refusal(getattr(node.queue, name)(asked(name, partitions=[1]))), UnknownQueueGroup)
+        assert isinstance(await rejection(getattr(node.queue, name)(asked(name, partitions=[1]))), UnknownQueueGroup)
 
 
 @pytest.mark.parametrize(
@@ -276,7 +276,7 @@ async def test_what_was_cancelled_for_one_group_is_not_denied_for_the_next(
         return True if group.name == "billing" else error
 
     answers(monkeypatch, "cancel", cancelled)
-    refused = await refusal(node.queue.CancelScheduled(asked("CancelScheduled", group="")))
+    refused = await rejection(node.queue.CancelScheduled(asked("CancelScheduled", group="")))
     assert (refused.reason, refused.outcome) == (error.reason, outcome)
     assert asked_of == ["billing", "shipping"], "once"
 

@@ -24,7 +24,7 @@ from raftmq.node.broker.security import quotas as quotas_module
 from raftmq.node.broker.security.quotas import Bucket, Quotas, client_at, client_of
 from raftmq.node.controller.controller import Controller
 from raftmq.v1 import broker_pb2, exchanges_pb2, types_pb2
-from tests.node.broker.cluster import Node, refusal
+from tests.node.broker.cluster import Node, rejection
 from tests.node.broker.fakes import FakeCluster, image_of
 
 PRODUCE, FETCH, LIST = "/raftmq.v1.Broker/Produce", "/raftmq.v1.Broker/Fetch", "/raftmq.v1.Broker/ListOffsets"
@@ -182,13 +182,13 @@ async def test_the_listener_refuses_with_details(node: Node) -> None:
     assert retry.retry_delay.ToMilliseconds() > 1_000
     await node.broker.Produce(produce(), metadata=metadata("other"))
     await node.broker.Produce(produce())
-    wrong = await refusal(node.broker.Produce(produce(), metadata=metadata("a b")))
+    wrong = await rejection(node.broker.Produce(produce(), metadata=metadata("a b")))
     assert (type(wrong), wrong.field) == (InvalidArgument, "raftmq-client-id")
 
 
 async def test_a_name_that_is_none_is_refused_before_there_are_quotas(node: Node) -> None:
     """And not on the day on which somebody else gets one."""
-    wrong = await refusal(node.broker.Produce(produce(), metadata=metadata("a b")))
+    wrong = await rejection(node.broker.Produce(produce(), metadata=metadata("a b")))
     assert (type(wrong), wrong.field) == (InvalidArgument, "raftmq-client-id")
 
 
@@ -247,7 +247,7 @@ async def test_what_a_worker_says_does_not_wait_until_what_it_got_is_paid_for() 
     setting = Setting(ClientQuotaSet("app", fetch_bytes_per_s=300, produce_bytes_per_s=300))
     setting.quotas.answered("app", WORK, 1_000)
     await setting.quotas.until_admitted("app", WORK, 50)
-    waiting = asyncio.create_task(setting.quotas.until_paid("app", WORK))
+    waiting = asyncio.create_task(setting.quotas.wait_for_quota("app", WORK))
     await asyncio.sleep(0)
     assert not waiting.done()
     assert setting.quotas.delayed == {"fetch_bytes_per_s": 1}

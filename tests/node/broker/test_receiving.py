@@ -29,7 +29,7 @@ def _messages_everywhere(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(FakeQueues, "leaders", lambda *_: SimpleNamespace(receive=receive))
 
 
-def patient(monkeypatch: pytest.MonkeyPatch, node: Node, *elected: int) -> list[RaftmqError]:
+def wait_for_leader(monkeypatch: pytest.MonkeyPatch, node: Node, *elected: int) -> list[RaftmqError]:
     """What is waited out. Meanwhile this node becomes the leader of these groups."""
     waits: list[RaftmqError] = []
 
@@ -52,13 +52,13 @@ async def received(node: Node) -> int:
 async def test_a_partition_without_a_leader_holds_up_nobody_elses_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each call waited five seconds for it when its turn came, though the others had some."""
     async with running(1, leaders={0: 1, 2: 1, 3: 1, 4: 1}) as (node,):
-        waits = patient(monkeypatch, node)
+        waits = wait_for_leader(monkeypatch, node)
         assert [await received(node) for _ in range(4)] == [1, 1, 2, 1]
         assert not waits
 
 
 async def test_where_no_partition_has_a_leader_one_is_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running(1, leaders={0: 1, 4: 1}) as (node,):
-        waits = patient(monkeypatch, node, 2)
+        waits = wait_for_leader(monkeypatch, node, 2)
         assert await received(node) == 1
         assert waits

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftmq.common.auth.audit import client_address
 from raftmq.common.auth.callers import ANONYMOUS, NODE, Caller
 from raftmq.common.auth.rules import Operation, Resource, Rule, Rules, with_rules
-from raftmq.node.broker.security.acl_dry_run import HOSTS_KEPT_S, MISSING_MAX, USERS_KEPT_S, Rehearsal
+from raftmq.node.broker.security.acl_dry_run import HOSTS_KEPT_S, MISSING_MAX, USERS_KEPT_S, AclDryRun
 from raftmq.node.broker.security.authorizer import full_name
 from raftmq.v1 import admin_pb2, broker_pb2, cluster_pb2, queue_pb2
 
@@ -15,58 +15,58 @@ READ, WRITE, DESCRIBE, ALTER = (
 )
 
 
-class Rehearsed:
+class DryRunRecorder:
     def __init__(self) -> None:
         self.rules: Rules = {}
         self.now = 0.0
-        self.rehearsal = Rehearsal(lambda: self.rules, lambda: self.now)
+        self.acl_dry_run = AclDryRun(lambda: self.rules, lambda: self.now)
 
     def look(self, method: str, request: object, caller: Caller = BILLING) -> None:
-        self.rehearsal.look(full_name(method), request, caller)
+        self.acl_dry_run.look(full_name(method), request, caller)
 
     @property
     def missing(self) -> list[Rule]:
-        return self.rehearsal.missing_rules()
+        return self.acl_dry_run.missing_rules()
 
 
 def test_every_rule_that_a_call_lacks_is_named_until_there_is_one() -> None:
-    rehearsed = Rehearsed()
-    rehearsed.look("Queue.Receive", queue_pb2.ReceiveRequest(topic="orders", group="billing"))
-    rehearsed.look("Broker.ListOffsets", broker_pb2.ListOffsetsRequest(topic="orders"))  # comes with reading
+    dry_run = DryRunRecorder()
+    dry_run.look("Queue.Receive", queue_pb2.ReceiveRequest(topic="orders", group="billing"))
+    dry_run.look("Broker.ListOffsets", broker_pb2.ListOffsetsRequest(topic="orders"))  # comes with reading
     orders, group = (
         Rule("billing", Resource.TOPIC, "orders", READ),
         Rule("billing", Resource.GROUP, "billing", READ),
     )
-    assert rehearsed.missing == [orders, group]
-    rehearsed.rules = with_rules(rehearsed.rules, [Rule("*", Resource.TOPIC, "ord*", READ)])
-    assert rehearsed.missing == [group]
-    rehearsed.rules = with_rules(rehearsed.rules, [Rule("billing", Resource.GROUP, "*", deny=READ)])
-    assert rehearsed.missing == [], "somebody has decided that it is to be refused"
+    assert dry_run.missing == [orders, group]
+    dry_run.rules = with_rules(dry_run.rules, [Rule("*", Resource.TOPIC, "ord*", READ)])
+    assert dry_run.missing == [group]
+    dry_run.rules = with_rules(dry_run.rules, [Rule("billing", Resource.GROUP, "*", deny=READ)])
+    assert dry_run.missing == [], "somebody has decided that it is to be refused"
 
 
 def test_who_may_do_everything_and_what_anybody_may_do_is_left_out() -> None:
-    rehearsed = Rehearsed()
+    dry_run = DryRunRecorder()
     create = admin_pb2.CreateTopicRequest(name="orders")
     for caller in (NODE, Caller.user("admin")):
-        rehearsed.look("Admin.CreateTopic", create, caller)
-    rehearsed.look("Broker.GetMetadata", broker_pb2.GetMetadataRequest())
-    rehearsed.look("Broker.ListOffsets", broker_pb2.ListOffsetsRequest(topic="__groups"))
-    assert rehearsed.missing == []
-    rehearsed.look("Cluster.AddNode", cluster_pb2.AddNodeRequest())
-    assert rehearsed.missing == [Rule("billing", Resource.CLUSTER, "*", ALTER)]
+        dry_run.look("Admin.CreateTopic", create, caller)
+    dry_run.look("Broker.GetMetadata", broker_pb2.GetMetadataRequest())
+    dry_run.look("Broker.ListOffsets", broker_pb2.ListOffsetsRequest(topic="__groups"))
+    assert dry_run.missing == []
+    dry_run.look("Cluster.AddNode", cluster_pb2.AddNodeRequest())
+    assert dry_run.missing == [Rule("billing", Resource.CLUSTER, "*", ALTER)]
 
 
 def test_what_is_remembered_has_an_end() -> None:
-    rehearsed = Rehearsed()
+    dry_run = DryRunRecorder()
     for number in range(2 * MISSING_MAX):
-        rehearsed.look("Admin.DescribeTopic", admin_pb2.DescribeTopicRequest(name=f"t{number}"))
-    assert len(rehearsed.missing) == MISSING_MAX
+        dry_run.look("Admin.DescribeTopic", admin_pb2.DescribeTopicRequest(name=f"t{number}"))
+    assert len(dry_run.missing) == MISSING_MAX
     token = client_address.set("10.0.0.7")
-    rehearsed.look("Broker.GetMetadata", broker_pb2.GetMetadataRequest(), ANONYMOUS)
-    rehearsed.look("Access.Login", None, ANONYMOUS)
+    dry_run.look("Broker.GetMetadata", broker_pb2.GetMetadataRequest(), ANONYMOUS)
+    dry_run.look("Access.Login", None, ANONYMOUS)
     client_address.reset(token)
-    assert rehearsed.rehearsal.nameless() == ["10.0.0.7"]
-    rehearsed.now = HOSTS_KEPT_S + 1
-    assert rehearsed.rehearsal.nameless() == []
-    rehearsed.now = USERS_KEPT_S + 1
-    assert rehearsed.missing == []
+    assert dry_run.acl_dry_run.nameless() == ["10.0.0.7"]
+    dry_run.now = HOSTS_KEPT_S + 1
+    assert dry_run.acl_dry_run.nameless() == []
+    dry_run.now = USERS_KEPT_S + 1
+    assert dry_run.missing == []

@@ -23,7 +23,7 @@ from raftmq.errors import (
 )
 from raftmq.node.broker.fetch import FETCH
 from raftmq.v1 import broker_pb2, types_pb2
-from tests.node.broker.cluster import Node, open_streams, refusal
+from tests.node.broker.cluster import Node, open_streams, rejection
 from tests.node.broker.fakes import FakeHost, image_of, topic_record
 
 METHOD = "/raftmq.v1.Broker/Subscribe"
@@ -35,11 +35,11 @@ PLENTY = 2**40
 def long_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     original = FakeHost.__init__
 
-    def patient(host: FakeHost, me: int, leaders: dict[int, int]) -> None:
+    def wait_for_leader(host: FakeHost, me: int, leaders: dict[int, int]) -> None:
         original(host, me, leaders)
         host.polls = True
 
-    monkeypatch.setattr(FakeHost, "__init__", patient)
+    monkeypatch.setattr(FakeHost, "__init__", wait_for_leader)
 
 
 def opened(node: Node) -> Any:
@@ -172,7 +172,7 @@ async def test_it_does_not_go_on_in_another_topic_of_the_same_name(node: Node) -
     node.cluster.image = image_of(topic_record("orders", [1, 2, 3], topic_id=9))
     await fill(node, 1)
     await call.write(Request(records=4))
-    error = await refusal(call.read())
+    error = await rejection(call.read())
     assert (type(error), error.field) == (UnknownTopic, "subscription.topic")
 
 
@@ -241,7 +241,7 @@ async def test_what_cannot_be_subscribed_to_is_refused_with_the_field(
     node: Node, wrong: Request | broker_pb2.Subscription, kind: type[RaftmqError], field: str
 ) -> None:
     request = wrong if isinstance(wrong, Request) else Request(subscription=wrong, records=1, bytes=1)
-    error = await refusal(node.broker.Subscribe(iter([request])).read())
+    error = await rejection(node.broker.Subscribe(iter([request])).read())
     assert (type(error), error.field) == (kind, field)
     assert node.host.asked == []
 
@@ -249,20 +249,20 @@ async def test_what_cannot_be_subscribed_to_is_refused_with_the_field(
 async def test_a_second_subscription_ends_the_stream(node: Node) -> None:
     call = await subscribed(node, subscription(), records=1, bytes=1)
     await call.write(Request(subscription=subscription()))
-    error = await refusal(call.read())
+    error = await rejection(call.read())
     assert (type(error), error.field) == (InvalidArgument, "subscription")
 
 
 async def test_bytes_that_are_no_message_end_the_stream(node: Node) -> None:
     raw = node.channel.stream_stream(METHOD, request_serializer=None, response_deserializer=None)
     first = Request(subscription=subscription(), records=1, bytes=1).SerializeToString()
-    error = await refusal(raw(iter([first, b"\xff"])).read())
+    error = await rejection(raw(iter([first, b"\xff"])).read())
     assert type(error) is InvalidArgument
 
 
 async def test_an_offset_that_is_out_of_range_ends_it_with_the_bounds(node: Node) -> None:
     node.host.errors = [OffsetOutOfRange("gone", field="offset", metadata={"log_start_offset": "7"})]
-    error = await refusal(
+    error = await rejection(
         node.broker.Subscribe(iter([Request(subscription=subscription(), records=1, bytes=1)])).read()
     )
     assert (type(error), error.field, error.metadata) == (
@@ -311,7 +311,7 @@ async def test_or_ends_with_the_next_leaders_name_where_it_must_not_be_forwarded
     del node.host.leaders[GroupId(1)]
     node.host.on_leader_asked = elect
     node.host.news.set()
-    error = await refusal(call.read())
+    error = await rejection(call.read())
     assert type(error) is NotLeader
     assert (error.metadata["leader_node"], error.metadata["leader_epoch"]) == ("3", "7")
     assert looked == 2
@@ -320,7 +320,7 @@ async def test_or_ends_with_the_next_leaders_name_where_it_must_not_be_forwarded
 async def test_or_with_no_leader_where_nobody_leads(node: Node) -> None:
     node.host.leaders.clear()
     request = Request(subscription=subscription(no_forward=True), records=1, bytes=1)
-    error = await refusal(node.broker.Subscribe(iter([request])).read())
+    error = await rejection(node.broker.Subscribe(iter([request])).read())
     assert type(error) is NoLeader
 
 
@@ -335,7 +335,7 @@ async def test_a_node_that_stops_ends_it_at_once(node: Node) -> None:
     await open_streams(node, 3)
     stopping = asyncio.create_task(node.server.stop(600))
     for call in (idle, without_credit, silent):
-        assert type(await refusal(call.read())) is ShuttingDown
+        assert type(await rejection(call.read())) is ShuttingDown
     await stopping
 
 

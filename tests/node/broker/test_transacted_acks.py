@@ -15,7 +15,7 @@ from raftmq.node.broker.queues.receive import pack_token
 from raftmq.node.replica.queues.requests import ReserveRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
-from tests.node.broker.cluster import Node, refusal, running
+from tests.node.broker.cluster import Node, rejection, running
 from tests.node.broker.fakes import FakeQueues, FakeTransactions
 from tests.support.broker.work import Request, opened, result
 
@@ -84,7 +84,7 @@ async def test_where_the_transaction_is_open_its_coordinator_knows(nodes: list[N
 async def test_nothing_is_reserved_in_a_transaction_that_is_over(nodes: list[Node], queues: Queues) -> None:
     assert isinstance(nodes[0].view.transactions, FakeTransactions)
     nodes[0].view.transactions.errors = [FencedProducer("it is over")]
-    assert isinstance(await refusal(nodes[0].queue.Ack(ack((0, 7)))), FencedProducer)
+    assert isinstance(await rejection(nodes[0].queue.Ack(ack((0, 7)))), FencedProducer)
     assert not queues.reserved
 
 

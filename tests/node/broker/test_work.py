@@ -21,7 +21,7 @@ from raftmq.node.replica.leader.append import Ack
 from raftmq.node.replica.queues.requests import Delivery, PublishRequest, Received, ReceiveRequest, SettleRequest
 from raftmq.settings import QueueSettings
 from raftmq.v1 import queue_pb2, types_pb2
-from tests.node.broker.cluster import Node, open_streams, refusal, running
+from tests.node.broker.cluster import Node, open_streams, rejection, running
 from tests.node.broker.fakes import FakeQueues
 from tests.support.broker.work import Request, opened, result
 
@@ -201,13 +201,13 @@ async def test_a_node_that_stops_tells_what_became_of_them(nodes: list[Node], qu
     nodes[0].calls.end_streams()
     queues.let_go.set()
     assert (await result(call)).HasField("receipt")
-    assert isinstance(await refusal(call.read()), ShuttingDown)
+    assert isinstance(await rejection(call.read()), ShuttingDown)
 
 
 async def test_what_follows_the_first_message_does_not_subscribe(nodes: list[Node]) -> None:
     call = await opened(nodes[0])
     await call.write(Request(subscription=queue_pb2.ReceiveRequest(topic="orders", group="billing")))
-    refused = await refusal(call.read())
+    refused = await rejection(call.read())
     assert isinstance(refused, InvalidArgument)
     assert refused.field == "subscription"
 

@@ -51,7 +51,7 @@ class Nodes(SimCluster):
 
         def settled() -> bool:
             return all(
-                node.assembly is not None
+                node.node_core is not None
                 and len(self.image(number).nodes) == len(self.nodes)
                 and self.at(number).controller() is not None
                 for number, node in self.nodes.items()
@@ -64,26 +64,26 @@ class Nodes(SimCluster):
 
     def up(self) -> list[int]:
         """Nodes that run and belong to a cluster."""
-        return [number for number, node in self.nodes.items() if node.assembly is not None]
+        return [number for number, node in self.nodes.items() if node.node_core is not None]
 
     def process(self, number: int) -> NodeProcess:
         process = self.nodes[number].process
         assert process is not None, f"node {number} is down"
         return process
 
-    def assembly(self, number: int) -> NodeCore:
-        assembly = self.process(number).assembly
-        assert assembly is not None, f"node {number} is in no cluster"
-        return assembly
+    def node_core(self, number: int) -> NodeCore:
+        node_core = self.process(number).node_core
+        assert node_core is not None, f"node {number} is in no cluster"
+        return node_core
 
     def at(self, number: int) -> Controller:
-        return self.assembly(number).controller
+        return self.node_core(number).controller
 
     def image(self, number: int) -> MetadataImage:
         return self.at(number).image
 
     def group(self, number: int, group: int = CONTROLLER_GROUP) -> Replica:
-        found = self.assembly(number).replicas.group(GroupId(group))
+        found = self.node_core(number).replicas.group(GroupId(group))
         assert found is not None, f"node {number} has no replica of group {group}"
         return found
 
@@ -94,7 +94,7 @@ class Nodes(SimCluster):
             return [
                 number
                 for number in self.up()
-                if (found := self.assembly(number).replicas.group(GroupId(group))) is not None and found.can_serve()
+                if (found := self.node_core(number).replicas.group(GroupId(group))) is not None and found.can_serve()
             ]
 
         self.until(lambda: len(serving()) == 1)

@@ -9,17 +9,17 @@ from tests.support.controller.acquaintances import TIMEOUT_MS, lead, replace
 
 def test_a_node_that_never_heard_of_the_controllers_leader_asks_who_there_is() -> None:
     with running(nodes=3) as cluster:
-        away = cluster.others(cluster.leader())[0]
+        down = cluster.others(cluster.leader())[0]
         topic = cluster.create_topic("orders")
-        cluster.cut_off(away)
+        cluster.cut_off(down)
         joined = join(cluster)
-        replace(cluster, cluster.others(away)[0], joined)
+        replace(cluster, cluster.others(down)[0], joined)
         cluster.until(lambda: lead(cluster, joined), seconds=120)
-        assert NodeId(joined) not in cluster.image(away).nodes
+        assert NodeId(joined) not in cluster.image(down).nodes
 
         cluster.network.heal_all()
-        cluster.until(lambda: cluster.at(away).controller() is not None, seconds=60)
-        cluster.until(lambda: NodeId(joined) in cluster.image(away).nodes)
+        cluster.until(lambda: cluster.at(down).controller() is not None, seconds=60)
+        cluster.until(lambda: NodeId(joined) in cluster.image(down).nodes)
         cluster.settle()
         assert cluster.leader(topic.partitions[0].group) in cluster.nodes
 
@@ -30,7 +30,7 @@ def join(cluster: Nodes) -> int:
     node.boot()
     leader = cluster.leader()
     entry = node.config.entry
-    operations = cluster.assembly(leader).operations
+    operations = cluster.node_core(leader).operations
     cluster.do(leader, operations.add_node(NodeId(node.number), entry.host, entry.peer_port, TIMEOUT_MS))
     cluster.until(lambda: NodeId(node.number) in cluster.image(cluster.leader()).nodes)
     return node.number

@@ -11,12 +11,12 @@ import pytest
 
 from raftmq.common.ids import GroupId, NodeId
 from raftmq.core.metadata import operations
-from raftmq.core.metadata.balance import Measured, plan_balance
+from raftmq.core.metadata.balance import Measurements, plan_balance
 from raftmq.core.metadata.events import MoveBegun, OperationKind
 from raftmq.core.metadata.image import MetadataImage, OperationState
 from raftmq.errors import PreconditionFailed
-from raftmq.node.controller.balancing import Balancing
-from raftmq.node.controller.operation_driver import Checked
+from raftmq.node.controller.balancing import Balancer
+from raftmq.node.controller.operation_driver import DryRunOperation
 from tests.node.controller.nodes import Nodes, running
 from tests.support.controller.operations import TIMEOUT_MS, ask, until_over
 from tests.support.metadata.balance_plan import cluster as registered
@@ -55,7 +55,7 @@ def expect_settled(cluster: Nodes) -> None:
 
 
 def in_sync(cluster: Nodes, group: GroupId) -> tuple[NodeId, ...]:
-    return cluster.assembly(cluster.leader()).host.in_sync(group)
+    return cluster.node_core(cluster.leader()).local_partitions.in_sync(group)
 
 
 def test_a_node_gets_its_share_and_a_second_balance_does_nothing(cluster: Nodes) -> None:
@@ -90,7 +90,7 @@ def test_it_goes_on_while_the_controller_dies_and_topics_come_and_go(cluster: No
     operation = ask(cluster, "balance")
     wait_until_moves(cluster)
     cluster.restart(cluster.leader())
-    cluster.until(lambda: all(node.assembly is not None for node in cluster.nodes.values()))
+    cluster.until(lambda: all(node.node_core is not None for node in cluster.nodes.values()))
     leader = cluster.leader()
     cluster.do(leader, cluster.at(leader).delete_topic("payments", TIMEOUT_MS))
     cluster.create_topic("refunds", partitions=4)
@@ -102,7 +102,7 @@ def test_it_goes_on_while_the_controller_dies_and_topics_come_and_go(cluster: No
 def test_a_node_that_dies_gets_nothing_and_holds_up_nobody(cluster: Nodes) -> None:
     controller = cluster.leader()
     if controller == 4:
-        cluster.assembly(4).host.transfer(GroupId(0), None)
+        cluster.node_core(4).local_partitions.transfer(GroupId(0), None)
         cluster.until(lambda: cluster.leader() != 4)
     cluster.pass_time(2)
     operation = ask(cluster, "balance")
@@ -138,9 +138,9 @@ def test_a_check_says_which_replicas_a_drain_moves() -> None:
         before = {partition.group: partition.replicas for partition in cluster.create_topic("orders", 4).partitions}
         cluster.pass_time(2)
         leader = cluster.leader()
-        drain = cluster.assembly(leader).operations.drain_node
+        drain = cluster.node_core(leader).operations.drain_node
         checked = cluster.do(leader, drain(NodeId(1), TIMEOUT_MS, validate_only=True))
-        assert isinstance(checked, Checked)
+        assert isinstance(checked, DryRunOperation)
         assert checked.outlook is not None
         assert not cluster.image(leader).operations
         assert until_over(cluster, ask(cluster, "drain_node", NodeId(1))).state is OperationState.DONE
@@ -164,11 +164,11 @@ def test_replicas_move_no_faster_than_snapshots() -> None:
     image = replayed(image, operations.balance(image, 3, 1))
     (operation,) = image.running()
     size = dict.fromkeys(image.groups, 10_000)
-    measured = Measured(size, {}, {})
+    measured = Measurements(size, {}, {})
     now = SimpleNamespace(ms=0)
     clock = SimpleNamespace(tick=lambda: now.ms)
     host = SimpleNamespace(in_sync=lambda group: healthy(image)[group])
-    balancing = Balancing(cast(Any, host), cast(Any, None), cast(Any, clock), bytes_per_s=1_000)
+    balancing = Balancer(cast(Any, host), cast(Any, None), cast(Any, clock), bytes_per_s=1_000)
     balancing.follow(operation.id, plan_balance(image, measured, healthy(image)), measured)
 
     def begin(image: MetadataImage) -> list[MoveBegun]:

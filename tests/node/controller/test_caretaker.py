@@ -38,12 +38,12 @@ def test_every_node_registers_with_disk_boot_and_addresses(cluster: Nodes) -> No
 
 def test_a_node_that_is_gone_is_fenced_and_unfenced_when_it_is_back(cluster: Nodes) -> None:
     leader = cluster.leader()
-    away = cluster.others(leader)[0]
-    cluster.stop(away)
-    cluster.until(lambda: fenced(cluster, leader) == [away])
+    down = cluster.others(leader)[0]
+    cluster.stop(down)
+    cluster.until(lambda: fenced(cluster, leader) == [down])
     assert len(cluster.create_topic("orders", replicas=2).partitions[0].replicas) == 2
-    assert away not in [replica.node for replica in cluster.image(leader).topics["orders"].partitions[0].replicas]
-    cluster.nodes[away].boot()
+    assert down not in [replica.node for replica in cluster.image(leader).topics["orders"].partitions[0].replicas]
+    cluster.nodes[down].boot()
     cluster.until(lambda: fenced(cluster, leader) == [])
 
 
@@ -91,11 +91,11 @@ def test_a_node_that_is_about_to_stop_gets_nothing_back(cluster: Nodes) -> None:
     cluster.create_topic("orders", partitions=3)
     cluster.pass_time(SESSION_MIN_MS / 1000 + 5)
     stopping = cluster.others(cluster.leader())[0]
-    assembly = cluster.assembly(stopping)
-    assert assembly.host.led_groups(), "each node leads one"
-    cluster.do(stopping, assembly.hand_over())
+    node_core = cluster.node_core(stopping)
+    assert node_core.local_partitions.led_groups(), "each node leads one"
+    cluster.do(stopping, node_core.hand_over())
     cluster.pass_time(5)
-    assert assembly.host.led_groups() == []
+    assert node_core.local_partitions.led_groups() == []
 
 
 def test_a_mistake_in_upkeep_does_not_end_it(cluster: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,9 +111,9 @@ def test_a_mistake_in_upkeep_does_not_end_it(cluster: Nodes, monkeypatch: pytest
         await watch(self)
 
     monkeypatch.setattr(ControlLoop, "_watch_sessions", stumbling)
-    away = cluster.others(leader)[0]
-    cluster.stop(away)
-    cluster.until(lambda: fenced(cluster, leader) == [away])
+    down = cluster.others(leader)[0]
+    cluster.stop(down)
+    cluster.until(lambda: fenced(cluster, leader) == [down])
     assert times > 1
 
 
@@ -122,13 +122,13 @@ def test_upkeep_bears_with_a_leadership_that_is_just_over(cluster: Nodes) -> Non
     orders = cluster.create_topic("orders").partitions[0].group
     leader = cluster.leader(orders)
     cluster.pass_time(5)
-    assembly, group = cluster.assembly(leader), cluster.group(leader, orders)
+    node_core, group = cluster.node_core(leader), cluster.group(leader, orders)
     me, other = (cluster.group(number, orders).me for number in (leader, cluster.others(leader)[0]))
     group.node.propose(EntryKind.DATA, None, 1)
     group.node.step(Heartbeat(other, me, Term(group.node.term + 1), LogIndex(0)), Tick(0))
-    assert orders in assembly.replicas.led
+    assert orders in node_core.replicas.led
     assert not group.is_leader
-    assembly._caretaker._leave_bad_disks()
+    node_core._control_loop._leave_bad_disks()
 
 
 def test_upkeep_looks_at_no_partition_while_nothing_happens(cluster: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -156,23 +156,23 @@ def test_a_controller_without_a_quorum_fences_nobody(cluster: Nodes) -> None:
 
 
 def test_a_replaced_disk_of_a_voter_waits_and_the_cluster_goes_on(cluster: Nodes) -> None:
-    away = cluster.others(cluster.leader())[0]
-    cluster.replace_disk(away, store=4242)
-    cluster.until(lambda: fenced(cluster, cluster.leader()) == [away])
-    assert "another disk" in cluster.process(away).waiting_for
-    assert cluster.nodes[away].assembly is None
+    down = cluster.others(cluster.leader())[0]
+    cluster.replace_disk(down, store=4242)
+    cluster.until(lambda: fenced(cluster, cluster.leader()) == [down])
+    assert "another disk" in cluster.process(down).waiting_for
+    assert cluster.nodes[down].node_core is None
     assert cluster.create_topic("orders", replicas=2).topic_id == 1
 
 
 def test_a_replaced_disk_under_a_known_id_is_no_sign_of_life_of_the_old_one() -> None:
     """A node that never voted joins again with an empty disk; what was placed on the old one does not live there."""
     with running(nodes=6) as cluster:
-        away = 6
-        cluster.replace_disk(away, store=4242)
-        cluster.until(lambda: cluster.nodes[away].assembly is not None)
+        down = 6
+        cluster.replace_disk(down, store=4242)
+        cluster.until(lambda: cluster.nodes[down].node_core is not None)
         leader = cluster.leader()
-        cluster.until(lambda: fenced(cluster, leader) == [away])
-        assert cluster.at(leader).node_silence_ms(NodeId(away)) < 1_000, "it is heard all the same"
+        cluster.until(lambda: fenced(cluster, leader) == [down])
+        assert cluster.at(leader).node_silence_ms(NodeId(down)) < 1_000, "it is heard all the same"
 
 
 def test_every_node_beyond_the_voters_learns_the_metadata() -> None:

@@ -46,7 +46,7 @@ def declare(cluster: Nodes) -> None:
 def test_an_older_leader_is_not_sent_what_it_would_pass_over(old: set[int]) -> None:
     old.update((1, 2))
     with running() as cluster:
-        asked = cluster.assembly(cluster.others(cluster.leader())[0]).calls
+        asked = cluster.node_core(cluster.others(cluster.leader())[0]).dispatcher
         for method, request in (
             ("Admin/CreateTopic", admin_pb2.CreateTopicRequest(name="t", queue_groups=[{"name": "g"}])),
             ("Admin/AlterTopic", admin_pb2.AlterTopicRequest(name="t", unused={"seconds": 1})),
@@ -86,7 +86,7 @@ def test_what_one_node_does_not_understand_is_refused_until_it_is_upgraded(old: 
         cluster.pass_time(5)
         assert cluster.image(1).nodes[NodeId(OLD)].max_cluster_version == CLUSTER_VERSION
         assert cluster.image(1).nodes[NodeId(OLD)].boot_count < cluster.process(OLD).info.boot
-        old_node = NodeParts(cluster.nodes[OLD].config, CallCounts(), assembly=cluster.assembly(OLD))
+        old_node = NodeParts(cluster.nodes[OLD].config, CallCounts(), node_core=cluster.node_core(OLD))
         assert old_node.state().trouble.endswith("this node understands 1: upgrade it")
         # And what it meets there that it cannot read halts its replicas.
         cluster.group(OLD).halted = "an event without content"
@@ -98,7 +98,7 @@ def test_what_one_node_does_not_understand_is_refused_until_it_is_upgraded(old: 
         cluster.restart(OLD)
         cluster.until(lambda: cluster.image(1).nodes[NodeId(OLD)].boot_count == cluster.process(OLD).info.boot)
         cluster.pass_time(1)
-        again = NodeParts(cluster.nodes[OLD].config, CallCounts(), assembly=cluster.assembly(OLD)).state()
+        again = NodeParts(cluster.nodes[OLD].config, CallCounts(), node_core=cluster.node_core(OLD)).state()
         assert (again.trouble, again.halted) == ("", ())
 
 
@@ -115,7 +115,7 @@ def test_after_an_upgrade_nodes_are_put_back_until_the_version_rises(monkeypatch
         versions[number] = version
         cluster.restart(number)
         cluster.until(lambda: number in cluster.up())
-        cluster.assembly(number).replicas.heartbeats.downgrade_window_ms = 20_000
+        cluster.node_core(number).replicas.heartbeats.downgrade_window_ms = 20_000
         cluster.settle()
         cluster.until(lambda: cluster.image(number).nodes[NodeId(number)].max_cluster_version == version)
 
@@ -130,7 +130,7 @@ def test_after_an_upgrade_nodes_are_put_back_until_the_version_rises(monkeypatch
         restarted(cluster, 3, CLUSTER_VERSION - 1)
         cluster.pass_time(25)
         assert holds(cluster) == [None] * 3
-        assert cluster.assembly(3).trouble == ""
+        assert cluster.node_core(3).trouble == ""
         assert cluster.image(1).cluster_version == CLUSTER_VERSION - 1
         restarted(cluster, 3, CLUSTER_VERSION)
         cluster.pass_time(10)
@@ -157,10 +157,10 @@ def _consumer_groups(cluster: Nodes) -> None:
 def test_a_node_whose_upkeep_fails_each_time_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
     with running(1) as cluster:
         cluster.pass_time(1)
-        assert cluster.assembly(1).trouble == ""
+        assert cluster.node_core(1).trouble == ""
         with monkeypatch.context() as broken:
             broken.setattr(cluster.at(1).upgrade, "follow", None)
             cluster.pass_time(1)
-            assert "'NoneType' object is not callable" in cluster.assembly(1).trouble
+            assert "'NoneType' object is not callable" in cluster.node_core(1).trouble
         cluster.pass_time(1)
-        assert cluster.assembly(1).trouble == ""
+        assert cluster.node_core(1).trouble == ""

@@ -148,7 +148,7 @@ def test_what_a_decision_refuses_changes_nothing_and_lets_the_next_one_in(cluste
 def test_a_topic_is_there_when_its_creation_is_answered(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders", partitions=3)
     leader = cluster.leader()
-    assert all(cluster.assembly(leader).host.in_sync(partition.group) for partition in topic.partitions)
+    assert all(cluster.node_core(leader).local_partitions.in_sync(partition.group) for partition in topic.partitions)
     led = {cluster.leader(partition.group) for partition in topic.partitions}
     assert led == {1, 2, 3}, "each first replica leads at once"
 

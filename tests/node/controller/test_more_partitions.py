@@ -80,7 +80,7 @@ def produce(cluster: Nodes, message_id: str, *keys: bytes) -> dict[int, tuple[in
 
     async def call() -> broker_pb2.ProduceResponse:
         context = CallContext.starting(10_000, NODE)
-        response: broker_pb2.ProduceResponse = await cluster.assembly(node).calls.call(PRODUCE, request, context)
+        response: broker_pb2.ProduceResponse = await cluster.node_core(node).dispatcher.call(PRODUCE, request, context)
         return response
 
     answer = cluster.do(node, call())

@@ -66,8 +66,8 @@ def test_who_is_missing_is_named_with_the_remedy_until_there_is_a_leader() -> No
     with running(nodes=3) as cluster:
         cluster.settle()
         move(cluster, (1, 2, 3), files={1: (1,), 2: (2,), 3: (3,)})
-        cluster.until(lambda: len([number for number in cluster.up() if cluster.assembly(number).missing]) == 3)
-        missing = cluster.assembly(1).missing
+        cluster.until(lambda: len([number for number in cluster.up() if cluster.node_core(number).missing]) == 3)
+        missing = cluster.node_core(1).missing
         assert missing.startswith(f"node 2 does not answer at 127.0.0.1:{PEER_PORT + 2}; node 3 does not")
         assert missing.endswith(REMEDY)
         assert "peer_overrides" in missing
@@ -75,7 +75,7 @@ def test_who_is_missing_is_named_with_the_remedy_until_there_is_a_leader() -> No
         cluster.nodes[1].config = moved(cluster.nodes[1].config.cluster, (1, 2, 3)).node(1)
         cluster.nodes[1].boot()
         cluster.until(lambda: know(cluster, (1, 2, 3)))
-        cluster.until(lambda: not any(cluster.assembly(number).missing for number in cluster.up()))
+        cluster.until(lambda: not any(cluster.node_core(number).missing for number in cluster.up()))
 
 
 # -- where to dial ---------------------------------------------------------------------------------------------------

@@ -32,8 +32,8 @@ def test_a_new_topic_waits_for_no_heartbeat_whichever_node_leads_it(cluster: Nod
     for number in range(12):
         began = cluster.agenda.now
         (partition,) = cluster.create_topic(f"t{number}").partitions
-        host = cluster.assembly(cluster.leader(partition.group)).host
-        cluster.until(lambda host=host, group=partition.group: len(host.in_sync(group)) == 3)  # type: ignore[misc]
+        local_partitions = cluster.node_core(cluster.leader(partition.group)).local_partitions
+        cluster.until(lambda host=local_partitions, group=partition.group: len(host.in_sync(group)) == 3)  # type: ignore[misc]
         assert cluster.agenda.now - began < HEARTBEAT / 2
 
 

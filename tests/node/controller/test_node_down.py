@@ -36,8 +36,10 @@ def test_a_topic_gets_its_leaders_at_once_and_its_missing_replicas_later():
         assert sorted(partition.replicas[0].node for partition in topic.partitions) == [1, 2, 3]
         produce(cluster, 30)
         cluster.nodes[down].boot()
-        host = cluster.assembly(leader).host
-        cluster.until(lambda: all(host.in_sync(partition.group) == (1, 2, 3) for partition in topic.partitions))
+        local_partitions = cluster.node_core(leader).local_partitions
+        cluster.until(
+            lambda: all(local_partitions.in_sync(partition.group) == (1, 2, 3) for partition in topic.partitions)
+        )
         cluster.stop(leader)
         assert values(cluster) == list(range(30))
 
@@ -60,8 +62,10 @@ def test_a_topic_is_created_between_the_repairs_that_follow_a_recovery():
         topic = cluster.create_topic("orders", partitions=3)
         produce(cluster, 30)
         repair(cluster, 3)
-        host = cluster.assembly(1).host
-        cluster.until(lambda: all(host.in_sync(partition.group) == (1, 2, 3) for partition in topic.partitions))
+        local_partitions = cluster.node_core(1).local_partitions
+        cluster.until(
+            lambda: all(local_partitions.in_sync(partition.group) == (1, 2, 3) for partition in topic.partitions)
+        )
         cluster.stop(1)
         assert values(cluster) == list(range(30))
 
@@ -87,7 +91,7 @@ def test_a_drain_is_not_rejected_because_topics_are_being_created():
             for number in range(100):
                 creations.append(asyncio.create_task(controller.create_topic(CreateTopic(f"t{number}", 1), 10_000)))
                 if number == 20:
-                    drain = asyncio.create_task(cluster.assembly(leader).operations.drain_node(NodeId(1), 10_000))
+                    drain = asyncio.create_task(cluster.node_core(leader).operations.drain_node(NodeId(1), 10_000))
                 await asyncio.sleep(0.001)
             await asyncio.gather(*creations)
             return await drain

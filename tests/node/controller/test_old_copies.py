@@ -6,7 +6,7 @@ import pytest
 
 from raftmq.common.ids import BootCount
 from raftmq.node.controller import disk_epochs
-from raftmq.node.controller.disk_epochs import Epoch, Shown, _knows
+from raftmq.node.controller.disk_epochs import Epoch, ShownEpochs, _knows
 from raftmq.testing.sim.world.network import Cut
 from tests.node.controller.nodes import Nodes, running
 
@@ -20,8 +20,8 @@ def set_back(cluster: Nodes, number: int, copy: object) -> None:
 
 
 def is_well(cluster: Nodes, number: int) -> bool:
-    assembly = cluster.nodes[number].assembly
-    return assembly is not None and not any(g.row.suspect for g in assembly.replicas.groups.values())
+    node_core = cluster.nodes[number].node_core
+    return node_core is not None and not any(g.row.suspect for g in node_core.replicas.groups.values())
 
 
 def test_a_machine_set_back_to_a_snapshot_does_not_outvote_what_it_forgot() -> None:
@@ -70,8 +70,8 @@ def test_two_disks_that_were_put_back_wait_until_somebody_says_how_to_go_on() ->
         cluster.pass_time(10)
         assert cluster.at(1).controller() is None, "two of three have forgotten something"
 
-        made, _ = cluster.do(1, cluster.assembly(1).recovery.plan())
-        cluster.do(1, cluster.assembly(1).recovery.carry_out(made.id))
+        made, _ = cluster.do(1, cluster.node_core(1).recovery.plan())
+        cluster.do(1, cluster.node_core(1).recovery.carry_out(made.id))
         assert cluster.leader() == 1
         assert "forgotten" in cluster.image(1).topics
 
@@ -92,9 +92,9 @@ def test_two_that_wait_for_each_other_are_given_up_by_whoever_goes_on() -> None:
         cluster.pass_time(5)
         assert "waiting for node 3" in cluster.process(2).waiting_for
 
-        made, _ = cluster.do(1, cluster.assembly(1).recovery.plan())
+        made, _ = cluster.do(1, cluster.node_core(1).recovery.plan())
         assert [disk.node for disk in made.given_up] == [2, 3]
-        cluster.do(1, cluster.assembly(1).recovery.carry_out(made.id))
+        cluster.do(1, cluster.node_core(1).recovery.carry_out(made.id))
         assert cluster.leader() == 1
         cluster.until(lambda: "repair-node 2" in cluster.process(2).waiting_for)
 
@@ -119,8 +119,8 @@ def test_what_a_witness_holds_tells_an_older_copy(held: int, confirmed: int | No
 
 
 def test_an_epoch_that_may_have_been_seen_is_shown_again_before_another_one() -> None:
-    pending = Shown().next(BOOT, lambda count: b"\1" * count)
+    pending = ShownEpochs().next(BOOT, lambda count: b"\1" * count)
     assert pending.next(BootCount(2), lambda count: b"\2" * count) == pending
-    after = Shown(confirmed=pending.pending).next(BootCount(2), lambda count: b"\2" * count)
+    after = ShownEpochs(confirmed=pending.pending).next(BootCount(2), lambda count: b"\2" * count)
     assert after.pending is not None
     assert (after.pending.number, after.pending.boot_count) == (2, 2)

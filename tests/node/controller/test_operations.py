@@ -48,35 +48,35 @@ def test_a_replica_moves_and_the_old_one_is_deleted(cluster: Nodes, which: str) 
     assert sorted(voter.node for voter in configuration.voters) == replicas(cluster, topic)
     assert not configuration.is_joint
     assert not configuration.learners
-    cluster.until(lambda: cluster.assembly(source).replicas.group(group) is None)
-    told = cluster.assembly(source).host.leader_of(group)
+    cluster.until(lambda: cluster.node_core(source).replicas.group(group) is None)
+    told = cluster.node_core(source).local_partitions.leader_of(group)
     assert told is not None, "calls for the group still come here"
     assert told[0] == new
     cluster.restart(target)
     cluster.until(
-        lambda: cluster.nodes[target].assembly is not None and cluster.group(target, group).node.leader is not None
+        lambda: cluster.nodes[target].node_core is not None and cluster.group(target, group).node.leader is not None
     )
 
 
 def test_a_replica_that_returns_has_no_vote_before_it_is_up_to_date(cluster: Nodes) -> None:
     topic = cluster.create_topic("orders")
     group = topic.partitions[0].group
-    away, back = topic.partitions[0].replicas[1].node, spare(cluster, topic)
-    until_over(cluster, move(cluster, topic, away, back))
-    cluster.until(lambda: cluster.assembly(away).replicas.group(group) is None)
-    term = cluster.assembly(away).replicas.tombstones.term(group)
+    down, back = topic.partitions[0].replicas[1].node, spare(cluster, topic)
+    until_over(cluster, move(cluster, topic, down, back))
+    cluster.until(lambda: cluster.node_core(down).replicas.group(group) is None)
+    term = cluster.node_core(down).replicas.tombstones.term(group)
     assert term is not None
-    operation = move(cluster, topic, back, away)
-    cluster.until(lambda: cluster.assembly(away).replicas.group(group) is not None)
-    begun = cluster.group(away, group)
+    operation = move(cluster, topic, back, down)
+    cluster.until(lambda: cluster.node_core(down).replicas.group(group) is not None)
+    begun = cluster.group(down, group)
     assert begun.row.suspect
     assert begun.node.term >= term
     assert until_over(cluster, operation).state is OperationState.DONE
-    assert not cluster.group(away, group).row.suspect
+    assert not cluster.group(down, group).row.suspect
     leader = cluster.leader()
     cluster.do(leader, cluster.at(leader).delete_topic("orders", TIMEOUT_MS))
-    cluster.until(lambda: cluster.assembly(away).replicas.tombstones.groups == [])
-    cluster.until(lambda: cluster.assembly(back).replicas.tombstones.groups == [])
+    cluster.until(lambda: cluster.node_core(down).replicas.tombstones.groups == [])
+    cluster.until(lambda: cluster.node_core(back).replicas.tombstones.groups == [])
 
 
 def test_an_operation_survives_the_loss_of_the_controller_at_any_step(cluster: Nodes) -> None:
@@ -86,7 +86,7 @@ def test_an_operation_survives_the_loss_of_the_controller_at_any_step(cluster: N
     for _ in range(5):
         leader = cluster.leader()
         cluster.restart(leader)
-        cluster.until(lambda: all(node.assembly is not None for node in cluster.nodes.values()))
+        cluster.until(lambda: all(node.node_core is not None for node in cluster.nodes.values()))
     assert until_over(cluster, operation).state is OperationState.DONE
     assert target in replicas(cluster, topic)
 
@@ -104,14 +104,14 @@ def test_a_move_that_waits_can_be_taken_back(cluster: Nodes) -> None:
     cluster.cut_off(target)  # it is no learner that ever catches up
     cluster.pass_time(3)
     leader = cluster.leader()
-    operations = cluster.assembly(leader).operations
+    operations = cluster.node_core(leader).operations
     assert "catches up" in operations.waits(operations.get(operation.id))
     ask(cluster, "cancel", operation.id)
     over = until_over(cluster, operation)
     assert over.state is OperationState.CANCELLED
     assert source in replicas(cluster, topic)
     cluster.network.heal_all()
-    cluster.until(lambda: cluster.assembly(target).replicas.group(group) is None)
+    cluster.until(lambda: cluster.node_core(target).replicas.group(group) is None)
     configuration = cluster.group(cluster.leader(group), group).node.membership
     assert not configuration.learners
 
@@ -139,7 +139,7 @@ def test_a_newcomer_behind_the_start_of_the_log_is_brought_up_by_snapshot(cluste
 
 
 async def _transfer(cluster: Nodes, number: int) -> None:
-    cluster.assembly(number).host.transfer(CONTROLLER_GROUP, None)
+    cluster.node_core(number).local_partitions.transfer(CONTROLLER_GROUP, None)
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_what_cannot_be_is_refused_before_anything_changes(
     names = {1: int(first), 2: int(second), 4: spare(cluster, created)}
     leader = cluster.leader()
     version = cluster.image(leader).version
-    operations = cluster.assembly(leader).operations
+    operations = cluster.node_core(leader).operations
     with pytest.raises(error) as refused:
         cluster.do(
             leader,
@@ -184,7 +184,7 @@ def test_a_node_is_drained_removed_and_does_not_come_back(cluster: Nodes) -> Non
         for partition in image.topics[topic.name].partitions:
             assert sorted(replica.node for replica in partition.replicas) == [2, 3, 4]
     cluster.until(
-        lambda: [group for group in cluster.assembly(gone).replicas.groups if group != CONTROLLER_GROUP] == []
+        lambda: [group for group in cluster.node_core(gone).replicas.groups if group != CONTROLLER_GROUP] == []
     )
     leader = cluster.leader()
     voters = cluster.group(leader).node.membership.voters
@@ -206,7 +206,7 @@ def test_a_node_that_is_removed_as_soon_as_it_is_drained_hears_of_it(cluster: No
     gone = cluster.others(cluster.leader())[0]
     for method in ("drain_node", "remove_node"):
         assert until_over(cluster, ask(cluster, method, NodeId(gone))).state is OperationState.DONE
-    cluster.until(lambda: cluster.assembly(gone).is_removed)
+    cluster.until(lambda: cluster.node_core(gone).is_removed)
     assert not cluster.at(gone).is_current(), "it must not say of topics to come that there are none"
 
 

@@ -31,11 +31,11 @@ class Guarded(Nodes):
 
     def add_rule_through_another(self, caller: Caller) -> None:
         leader = self.leader()
-        assembly = self.assembly(leader)
-        assembly.calls.admit_by(Admission(Authorizer(Permissions(["admin"], assembly._rules))))
+        node_core = self.node_core(leader)
+        node_core.dispatcher.admit_by(Admission(Authorizer(Permissions(["admin"], node_core._rules))))
         other = NodeId(leader % 3 + 1)
         request = rules_pb2.AddRulesRequest(rules=[RULE]).SerializeToString()
-        self.do(other, self.assembly(other).calls.serve(ADD_RULES, request, 5_000, caller))
+        self.do(other, self.node_core(other).dispatcher.serve(ADD_RULES, request, 5_000, caller))
 
 
 @pytest.fixture(scope="module")
@@ -75,9 +75,9 @@ def test_a_node_that_has_just_started_cannot_tell(cluster: Guarded) -> None:
     cluster.add_rule_through_another(NODE)
     other = cluster.others(cluster.leader())[0]
     cluster.restart(other)
-    cluster.until(lambda: cluster.nodes[other].assembly is not None)
+    cluster.until(lambda: cluster.nodes[other].node_core is not None)
     with pytest.raises(NotReady):
-        cluster.assembly(other)._rules()
+        cluster.node_core(other)._rules()
     cluster.settle()
     cluster.until(lambda: cluster.at(other).was_current())
-    assert [*cluster.assembly(other)._rules()] == ["billing"]
+    assert [*cluster.node_core(other)._rules()] == ["billing"]

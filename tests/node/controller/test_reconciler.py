@@ -60,7 +60,7 @@ def delete(cluster: Nodes, name: str) -> None:
 
 
 def running_groups(cluster: Nodes, number: int) -> list[int]:
-    return [group for group in cluster.assembly(number).replicas.groups if group != CONTROLLER_GROUP]
+    return [group for group in cluster.node_core(number).replicas.groups if group != CONTROLLER_GROUP]
 
 
 def test_a_topic_that_keeps_the_newest_of_each_key_removes_nothing_by_age() -> None:
@@ -80,7 +80,7 @@ def test_replicas_come_and_go_with_their_topic(cluster: Nodes, log: list[tuple[s
     cluster.pass_time(2)
     for number in (1, 2, 3):
         assert [what for what, node, _ in log if node == number] == ["new", "new", "gone", "gone"]
-        assert not [group for group in cluster.assembly(number).replicas.leaders if group != CONTROLLER_GROUP]
+        assert not [group for group in cluster.node_core(number).replicas.leaders if group != CONTROLLER_GROUP]
     for number in (1, 2, 3):
         cluster.restart(number)
     cluster.settle()
@@ -177,12 +177,14 @@ def test_a_node_that_was_away_gets_what_was_created_meanwhile(cluster: Nodes) ->
     cluster.until(lambda: len(cluster.up()) == 3 and running_groups(cluster, 3) == [1, 2, 3])
     for partition in topic.partitions:
         leader = cluster.leader(partition.group)
-        cluster.until(lambda group=partition.group, at=leader: len(cluster.assembly(at).host.in_sync(group)) == 3)  # type: ignore[misc]
+        cluster.until(
+            lambda group=partition.group, at=leader: len(cluster.node_core(at).local_partitions.in_sync(group)) == 3
+        )  # type: ignore[misc]
 
 
 def test_a_replica_of_a_number_that_was_never_given_away_is_kept(cluster: Nodes) -> None:
     """The group is of another history than this node's metadata: nobody knows what it holds."""
-    replicas = cluster.assembly(1).replicas
+    replicas = cluster.node_core(1).replicas
     strange = cluster.process(1)
 
     def create() -> None:
@@ -202,7 +204,7 @@ def lose_and_return(cluster: Nodes, number: int) -> None:
     cluster.nodes[number].boot()
     cluster.settle()
     assert cluster.nodes[number].store.identity.suspect
-    cluster.until(lambda: not any(group.node.suspect for group in cluster.assembly(number).replicas.groups.values()))
+    cluster.until(lambda: not any(group.node.suspect for group in cluster.node_core(number).replicas.groups.values()))
 
 
 def test_a_row_that_may_have_been_lost_comes_back_suspect_and_catches_up(
@@ -253,9 +255,9 @@ def test_metadata_is_current_once_the_controller_has_spoken(cluster: Nodes) -> N
 
 def test_a_node_that_was_away_is_current_only_with_what_was_committed_meanwhile(cluster: Nodes) -> None:
     """Its log ends in the present term, and is applied to its end: that alone does not say what came after."""
-    away = next(number for number in (1, 2, 3) if number != cluster.leader())
-    cluster.stop(away)
+    down = next(number for number in (1, 2, 3) if number != cluster.leader())
+    cluster.stop(down)
     cluster.create_topic("meanwhile")
-    cluster.nodes[away].boot()
-    cluster.until(lambda: away in cluster.up() and cluster.at(away).was_current())
-    assert "meanwhile" in cluster.at(away).image.topics
+    cluster.nodes[down].boot()
+    cluster.until(lambda: down in cluster.up() and cluster.at(down).was_current())
+    assert "meanwhile" in cluster.at(down).image.topics

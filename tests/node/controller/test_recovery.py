@@ -43,7 +43,7 @@ def test_one_of_three_disks_is_left(cluster: Nodes) -> None:
     image = cluster.image(1)
     for partition in image.topics["orders"].partitions:
         assert not any(map(is_vacant, partition.replicas))
-        assert cluster.assembly(1).host.in_sync(partition.group) == (1, 2, 3)
+        assert cluster.node_core(1).local_partitions.in_sync(partition.group) == (1, 2, 3)
     cluster.until(lambda: len(cluster.group(1).node.membership.voters) == 3)
 
 
@@ -72,8 +72,8 @@ def test_given_up_disks_that_come_back_together_stop_by_themselves(cluster: Node
     recover(cluster, 1)
     for number, store in disks.items():
         put_disk(cluster, number, store)
-    cluster.until(lambda: all(cluster.process(number).assembly is not None for number in disks))
-    cluster.until(lambda: all(cluster.assembly(number).trouble for number in disks))
+    cluster.until(lambda: all(cluster.process(number).node_core is not None for number in disks))
+    cluster.until(lambda: all(cluster.node_core(number).trouble for number in disks))
     cluster.pass_time(10)
     for group in (CONTROLLER_GROUP, topic.partitions[0].group):
         assert cluster.leader(group) == 1
@@ -84,7 +84,7 @@ def test_given_up_disks_that_come_back_together_stop_by_themselves(cluster: Node
         cluster.replace_disk(number, 900 + number)
         cluster.until(lambda number=number: "was given up" in cluster.process(number).waiting_for)  # type: ignore[misc]
         repair(cluster, number)
-    assert cluster.assembly(1).host.in_sync(topic.partitions[0].group) == (1, 2, 3)
+    assert cluster.node_core(1).local_partitions.in_sync(topic.partitions[0].group) == (1, 2, 3)
 
 
 @pytest.fixture
@@ -108,7 +108,7 @@ def test_two_of_five_are_left_and_the_more_complete_one_leads(five: Nodes) -> No
     five.pass_time(3)
     made = plan(five, 1)
     assert {lost.group: lost.best.replica.node for lost in made.groups} == {CONTROLLER_GROUP: 2, group: 2}
-    five.do(1, five.assembly(1).recovery.carry_out(made.id))
+    five.do(1, five.node_core(1).recovery.carry_out(made.id))
     assert (five.leader(), five.leader(group)) == (2, 2)
     assert values(five) == [0, 0, 1, 1, 2, 2, 3]
     # The other one has a vote again, as soon as it has all of it.
@@ -119,7 +119,7 @@ def test_two_of_five_are_left_and_the_more_complete_one_leads(five: Nodes) -> No
         five.nodes[lost].boot()
         five.until(lambda lost=lost: "repair-node" in five.process(lost).waiting_for)  # type: ignore[misc]
         repair(five, lost)
-    five.until(lambda: len(five.assembly(2).host.in_sync(group)) == 5)
+    five.until(lambda: len(five.node_core(2).local_partitions.in_sync(group)) == 5)
 
 
 def test_a_node_that_others_hear_is_not_given_up(five: Nodes) -> None:
@@ -154,7 +154,7 @@ def test_partitions_without_a_majority_are_recovered_though_the_metadata_have_on
         leader = five.leader(group)
         assert (era(five.group(leader, group).node.term) == 1) == (group in short)
     with pytest.raises(PreconditionFailed, match="not the plan"):
-        five.do(asked, five.assembly(asked).recovery.carry_out(made.id))
+        five.do(asked, five.node_core(asked).recovery.carry_out(made.id))
 
 
 def test_a_partition_of_which_nothing_is_left_begins_anew(five: Nodes) -> None:
@@ -168,7 +168,7 @@ def test_a_partition_of_which_nothing_is_left_begins_anew(five: Nodes) -> None:
     asked = min(set(five.nodes) - set(lost))
     five.checker.mute()  # what was committed is gone: that is what it looks for
     made = recover(five, asked)
-    assert [(group.group, group.begins_anew) for group in made.groups] == [(CONTROLLER_GROUP, False), (group, True)]
+    assert [(group.group, group.is_recreated) for group in made.groups] == [(CONTROLLER_GROUP, False), (group, True)]
     assert five.leader(group) not in lost
     assert values(five) == []
     for number in lost:
@@ -177,6 +177,6 @@ def test_a_partition_of_which_nothing_is_left_begins_anew(five: Nodes) -> None:
         five.nodes[number].boot()
         five.until(lambda number=number: "repair-node" in five.process(number).waiting_for)  # type: ignore[misc]
         repair(five, number)
-    five.until(lambda: len(five.assembly(asked).host.in_sync(group)) == 3)
+    five.until(lambda: len(five.node_core(asked).local_partitions.in_sync(group)) == 3)
     produce(five, 2)
     assert values(five) == [0, 1]

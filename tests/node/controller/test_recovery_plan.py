@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
 from raftmq.core.metadata.image import VACANT
 from raftmq.core.raft.types import Membership
-from raftmq.node.controller.recovery import Plan, make_plan
-from raftmq.node.replica.recovery import Held
+from raftmq.node.controller.recovery import QuorumRecoveryPlan, make_plan
+from raftmq.node.replica.recovery import SurvivingReplica
 
 
 def disk(number: int) -> ReplicaId:
@@ -29,15 +29,17 @@ def held(
     leads: bool = False,
     votes: bool = True,
     reads: bool = True,
-) -> Held:
+) -> SurvivingReplica:
     """`log`: the term and the index of its last entry."""
     last_term, last = Term(log[0]), LogIndex(log[1])
-    return Held(disk(number), GroupId(group), Term(term), last_term, last, membership, leads, votes, reads)
+    return SurvivingReplica(disk(number), GroupId(group), Term(term), last_term, last, membership, leads, votes, reads)
 
 
 def plan(
-    nodes: Sequence[int], replicas: Iterable[Held], assigned: Mapping[GroupId, Sequence[ReplicaId]] | None = None
-) -> Plan:
+    nodes: Sequence[int],
+    replicas: Iterable[SurvivingReplica],
+    assigned: Mapping[GroupId, Sequence[ReplicaId]] | None = None,
+) -> QuorumRecoveryPlan:
     return make_plan("cluster", [disk(number) for number in nodes], replicas, assigned or {}, {})
 
 
@@ -86,7 +88,12 @@ def test_the_metadata_come_first_and_partitions_of_which_nothing_is_left_begin_a
     group = members(1, 2, 3)
     gone = {GroupId(7): [disk(2), disk(3)], GroupId(1): [disk(1)], GroupId(8): [ReplicaId(NodeId(2), VACANT)]}
     made = plan([1], [held(1, group), held(1, group, group=CONTROLLER_GROUP)], gone)
-    assert [(group.group, group.begins_anew) for group in made.groups] == [(0, False), (1, False), (7, True), (8, True)]
+    assert [(group.group, group.is_recreated) for group in made.groups] == [
+        (0, False),
+        (1, False),
+        (7, True),
+        (8, True),
+    ]
     assert made.given_up == (disk(2), disk(3)), "a vacant seat has no disk"
 
 

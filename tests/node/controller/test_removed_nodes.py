@@ -15,17 +15,17 @@ from tests.support.controller.acquaintances import TIMEOUT_MS, lead, replace
 def remove(cluster: Nodes, node: int) -> None:
     for method in ("drain_node", "remove_node"):
         leader = next(number for number in cluster.up() if number != node and cluster.group(number).can_serve())
-        operations = cluster.assembly(leader).operations
+        operations = cluster.node_core(leader).operations
         cluster.do(leader, getattr(operations, method)(NodeId(node), TIMEOUT_MS))
         cluster.until(lambda: not cluster.image(cluster.leader()).running(), seconds=120)
 
 
-def add_anew(cluster: Nodes, node: int, store: int) -> None:
+def add_again(cluster: Nodes, node: int, store: int) -> None:
     """With an empty disk."""
     cluster.replace_disk(node, store)
     leader, entry = cluster.leader(), cluster.nodes[node].config.entry
     cluster.do(
-        leader, cluster.assembly(leader).operations.add_node(NodeId(node), entry.host, entry.peer_port, TIMEOUT_MS)
+        leader, cluster.node_core(leader).operations.add_node(NodeId(node), entry.host, entry.peer_port, TIMEOUT_MS)
     )
     cluster.until(lambda: not cluster.image(cluster.leader()).running(), seconds=120)
 
@@ -34,14 +34,14 @@ def test_a_node_that_was_removed_is_told_so_whatever_it_asks() -> None:
     with running(nodes=4) as cluster:
         gone = cluster.others(cluster.leader())[0]
         remove(cluster, gone)
-        core, other = cluster.assembly(gone), NodeId(cluster.leader())
+        core, other = cluster.node_core(gone), NodeId(cluster.leader())
         with pytest.raises(PreconditionFailed, match=f"node {gone} was removed from the cluster"):
-            cluster.do(gone, core.calls._forwarder.own(other, SURVEY, b"", 1_000))
+            cluster.do(gone, core.dispatcher._forwarder.own(other, SURVEY, b"", 1_000))
         with pytest.raises(NotReady, match="this node can ask no other one"):  # its clients go on through others
-            cluster.do(gone, core.calls._forwarder(other, "/raftmq.v1.Admin/ListTopics", b"", 1_000, NODE))
+            cluster.do(gone, core.dispatcher._forwarder(other, "/raftmq.v1.Admin/ListTopics", b"", 1_000, NODE))
         cluster.restart(gone)
         cluster.pass_time(5)
-        assert not any(cluster.assembly(gone)._links.is_connected(NodeId(node)) for node in cluster.others(gone))
+        assert not any(cluster.node_core(gone)._links.is_connected(NodeId(node)) for node in cluster.others(gone))
         cluster.create_topic("orders")
 
 
@@ -49,18 +49,18 @@ def test_a_node_that_was_added_again_leads_one_that_knows_its_removal_alone() ->
     with running(nodes=4) as cluster:
         first = cluster.others(cluster.leader())[0]
         remove(cluster, first)
-        away = next(node for node in cluster.others(first) if node != cluster.leader())
-        cluster.until(lambda: cluster.image(away).has_removed(NodeId(first)))
-        cluster.cut_off(away)
-        add_anew(cluster, first, store=4711)
+        down = next(node for node in cluster.others(first) if node != cluster.leader())
+        cluster.until(lambda: cluster.image(down).has_removed(NodeId(first)))
+        cluster.cut_off(down)
+        add_again(cluster, first, store=4711)
         leader = cluster.leader()
-        replace(cluster, next(node for node in cluster.nodes if node not in (first, away, leader)), first)
+        replace(cluster, next(node for node in cluster.nodes if node not in (first, down, leader)), first)
         cluster.until(lambda: lead(cluster, first), seconds=120)
-        cluster.restart(away)
-        cluster.until(lambda: cluster.nodes[away].assembly is not None)
-        assert cluster.assembly(away).has_removed(NodeId(first)), "it goes by its log before it has read the metadata"
-        cluster.until(cluster.at(away).has_read)
-        assert cluster.image(away).has_removed(NodeId(first)), "all that it knows"
+        cluster.restart(down)
+        cluster.until(lambda: cluster.nodes[down].node_core is not None)
+        assert cluster.node_core(down).has_removed(NodeId(first)), "it goes by its log before it has read the metadata"
+        cluster.until(cluster.at(down).has_read)
+        assert cluster.image(down).has_removed(NodeId(first)), "all that it knows"
         cluster.network.heal_all()
-        cluster.until(lambda: NodeId(first) in cluster.image(away).nodes, seconds=60)
+        cluster.until(lambda: NodeId(first) in cluster.image(down).nodes, seconds=60)
         cluster.settle()

@@ -97,39 +97,39 @@ def test_a_node_that_missed_the_truncated_entries_acts_on_the_snapshot(absence: 
     """A partitioned node keeps running, so everything that follows its image sees the image jump."""
     with formed(truncating(4)) as cluster:
         moved = cluster.create_topic("moved")
-        away = next(disk.node for disk in moved.partitions[0].replicas if disk.node != cluster.leader())
+        down = next(disk.node for disk in moved.partitions[0].replicas if disk.node != cluster.leader())
         deleted = cluster.create_topic("replaced", replicas=4)
         rule = Rule("ada", Resource.TOPIC, "*", allow=1)
         decide(cluster, ExchangeDeclared("events", ExchangeKind.DIRECT), BindingAdded("events", Binding("moved")))
         decide(cluster, UserSet("ada", 1, ()), RulesSet((rule,)))
-        catch_up(cluster, away)
+        catch_up(cluster, down)
         if absence == "down":
-            cluster.stop(away)
+            cluster.stop(down)
         else:
-            cluster.cut_off(away)
+            cluster.cut_off(down)
 
         leader = cluster.leader()
         cluster.do(leader, cluster.at(leader).delete_topic("replaced", 10_000))
         created = cluster.create_topic("replaced", replicas=4)
         decide(cluster, BindingRemoved("events", Binding("moved")), BindingAdded("events", Binding("replaced")))
         decide(cluster, UserDeleted("ada"), RulesSet((replace(rule, allow=0),)))
-        assert until_over(cluster, move(cluster, moved, away, spare(cluster, moved))).state is OperationState.DONE
+        assert until_over(cluster, move(cluster, moved, down, spare(cluster, moved))).state is OperationState.DONE
         truncate(cluster)
 
         if absence == "down":
-            cluster.nodes[away].boot()
+            cluster.nodes[down].boot()
         else:
             cluster.network.heal_all()
-        catch_up(cluster, away)
-        assert cluster.assembly(away).received.stats.done == 1
+        catch_up(cluster, down)
+        assert cluster.node_core(down).received.stats.done == 1
         group = created.partitions[0].group
         assert group != deleted.partitions[0].group
-        assert list(cluster.assembly(away).replicas.groups) == [CONTROLLER_GROUP, group]
-        assert (cluster.image(away).users.names(), cluster.image(away).rules) == ([], {})
-        cluster.until(lambda: away in cluster.assembly(cluster.leader(group)).host.in_sync(group))
-        cluster.restart(away)
-        catch_up(cluster, away)
-        assert cluster.assembly(away).received.stats.begun == 0, "the installed snapshot is on the disk"
+        assert list(cluster.node_core(down).replicas.groups) == [CONTROLLER_GROUP, group]
+        assert (cluster.image(down).users.names(), cluster.image(down).rules) == ([], {})
+        cluster.until(lambda: down in cluster.node_core(cluster.leader(group)).local_partitions.in_sync(group))
+        cluster.restart(down)
+        catch_up(cluster, down)
+        assert cluster.node_core(down).received.stats.begun == 0, "the installed snapshot is on the disk"
 
 
 def test_a_new_node_joins_from_a_snapshot(cluster: Nodes) -> None:
@@ -139,7 +139,7 @@ def test_a_new_node_joins_from_a_snapshot(cluster: Nodes) -> None:
     operation = until_over(cluster, ask(cluster, "add_node", NodeId(4), "127.0.0.1", PEER_PORT + 4))
     assert operation.state is OperationState.DONE
     catch_up(cluster, 4)
-    assert cluster.assembly(4).received.stats.done >= 1
+    assert cluster.node_core(4).received.stats.done >= 1
 
 
 def test_a_replaced_disk_gets_the_metadata_and_its_replicas(cluster: Nodes) -> None:
@@ -182,33 +182,33 @@ def test_a_node_whose_rows_are_lost_fetches_the_metadata_again(cluster: Nodes) -
     store.sync()
     cluster.restart(damaged)
     catch_up(cluster, damaged)
-    assert cluster.assembly(damaged).elections.started_over == 1
+    assert cluster.node_core(damaged).elections.started_over == 1
 
 
 def test_the_metadata_waits_neither_for_other_snapshots_nor_for_disk_space(cluster: Nodes) -> None:
     leader = cluster.leader()
-    away = cluster.others(leader)[0]
-    cluster.cut_off(away)
+    down = cluster.others(leader)[0]
+    cluster.cut_off(down)
     truncate(cluster)
-    cluster.assembly(away).replicas.heartbeats.disk = DiskLevel.FULL
-    cluster.assembly(leader).snapshots._sending[False] = transfer.AT_ONCE
+    cluster.node_core(down).replicas.heartbeats.disk = DiskLevel.FULL
+    cluster.node_core(leader).snapshots._sending[False] = transfer.AT_ONCE
     for _ in range(transfer.AT_ONCE):
-        cluster.do(away, cluster.assembly(away).received._turn.acquire())
+        cluster.do(down, cluster.node_core(down).received._turn.acquire())
     cluster.network.heal_all()
-    catch_up(cluster, away)
-    assert cluster.assembly(away).received.stats.done == 1
+    catch_up(cluster, down)
+    assert cluster.node_core(down).received.stats.done == 1
 
 
 def test_entries_are_kept_for_a_node_that_is_briefly_unreachable(cluster: Nodes) -> None:
     leader = cluster.leader()
     cluster.at(leader).truncation.held_bytes_max = 1 << 20
-    away = cluster.others(leader)[0]
-    cluster.cut_off(away)
+    down = cluster.others(leader)[0]
+    cluster.cut_off(down)
     churn(cluster)
     cluster.pass_time(1)
     cluster.network.heal_all()
-    catch_up(cluster, away)
-    assert cluster.assembly(away).received.stats.begun == 0
+    catch_up(cluster, down)
+    assert cluster.node_core(down).received.stats.begun == 0
 
 
 def test_the_whole_log_is_kept_while_nodes_can_be_downgraded(monkeypatch: pytest.MonkeyPatch) -> None:

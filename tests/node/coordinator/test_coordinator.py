@@ -269,7 +269,7 @@ async def test_commits_of_one_pass_share_an_entry_and_are_refused_one_by_one(set
     key = TopicPartition(ORDERS.topic_id, 0)
     await setting.beat(AT, "a")
     before = setting.host.entries
-    first, second, stranger = await asyncio.gather(
+    first, second, outsider = await asyncio.gather(
         setting.coordinator.change(AT, "g", Commit("a", 1, ((key, Position(5)),)), 5_000),
         setting.coordinator.change(AT, "g", Commit("a", 1, ((key, Position(3)),)), 5_000),
         setting.coordinator.change(AT, "g", Commit("b", 1, ((key, Position(9)),)), 5_000),
@@ -278,7 +278,7 @@ async def test_commits_of_one_pass_share_an_entry_and_are_refused_one_by_one(set
     assert first == [None]
     assert isinstance(second, list)
     assert second[0] is not None
-    assert isinstance(stranger, UnknownMember)
+    assert isinstance(outsider, UnknownMember)
     assert setting.host.entries == before + 1
     assert setting.coordinator.group(AT, "g").offsets[key].position.offset == 5
     with pytest.raises(UnknownGroup):

@@ -45,12 +45,12 @@ class Parts(Groups, Queues):
     def tell_again(self) -> None:
         """All that was ever told arrives once more, at leaders that have not heard it themselves."""
         for at in sorted({GroupId(end.raft_group) for end in self.told}):
-            self.assembly(self.leader(at)).host.transfer(at, None)
+            self.node_core(self.leader(at)).local_partitions.transfer(at, None)
         self.pass_time(SETTLES_S)
         for end in self.told:
             leader = self.leader(GroupId(end.raft_group))
             request = EndTransactionsRequest(ends=[end]).SerializeToString()
-            answer = self.do(leader, self.assembly(leader)._ends.handle(request, 5_000))
+            answer = self.do(leader, self.node_core(leader)._ends.handle(request, 5_000))
             assert EndTransactionsResponse.FromString(answer).failures == [""]
 
 
@@ -119,7 +119,7 @@ def test_a_batch_that_its_end_overtakes_is_refused(cluster: Parts, monkeypatch: 
 
     async def overtaken(self: TransactionClient, *request: Any) -> None:
         await enlist(self, *request)
-        await self._calls.serve("/raftmq.v1.Transactions/EndTransaction", end, 5_000, ANONYMOUS)
+        await self._dispatcher.serve("/raftmq.v1.Transactions/EndTransaction", end, 5_000, ANONYMOUS)
         await asyncio.sleep(SETTLES_S)
 
     monkeypatch.setattr(TransactionClient, "enlist", overtaken)

@@ -31,7 +31,7 @@ class Coordinators(Cluster):
         self.begin(DepthLimit())
         self.place = self.coordinator_of(NAME)
         for number in self.nodes:
-            upkeep = self.assembly(number).replicas.maintenance
+            upkeep = self.node_core(number).replicas.maintenance
             upkeep.tune(trim_interval=100, waited_for=100, reclaim_bytes=0, held_bytes_max=0)
 
     def machine(self, number: int) -> GroupsMachine:
@@ -47,7 +47,7 @@ class Coordinators(Cluster):
         topics = ("orders",) if epoch == 0 else ()
         has = frozenset(TopicPartition(self.topic.topic_id, number) for number in owned)
         beat = MemberHeartbeat(Member(member_id, topics, SESSION_MS, SESSION_MS), epoch, None, has)
-        return self.do(leader, self.assembly(leader).coordinator.heartbeat(self.place, NAME, beat, 0, 10_000))
+        return self.do(leader, self.node_core(leader).coordinator.heartbeat(self.place, NAME, beat, 0, 10_000))
 
     def commit_as(self, member_id: str, epoch: int, offset: int) -> None:
         self.change(NAME, Commit(member_id, epoch, ((self.key, Position(offset, "note")),)))
@@ -75,11 +75,11 @@ def test_who_was_left_behind_knows_offsets_and_members_from_a_snapshot(cluster: 
     assert joined.assigned == (cluster.key,)
     cluster.commit_as("a", joined.epoch, 1)
     lead = cluster.leader(cluster.place)
-    away = next(number for number in cluster.others(lead) if number != cluster.leader())
-    cluster.until(lambda: cluster.offset(away) == 1)
-    had = cluster.group(away, cluster.place).node.last_index
-    before = cluster.group(away, cluster.place).row.generation
-    cluster.stop(away)
+    down = next(number for number in cluster.others(lead) if number != cluster.leader())
+    cluster.until(lambda: cluster.offset(down) == 1)
+    had = cluster.group(down, cluster.place).node.last_index
+    before = cluster.group(down, cluster.place).row.generation
+    cluster.stop(down)
     cluster.pass_time(2)
     waiting = cluster.beat("b", 0)  # there is nothing left for it, but it is a member
     assert waiting.assigned == ()
@@ -87,19 +87,19 @@ def test_who_was_left_behind_knows_offsets_and_members_from_a_snapshot(cluster: 
         cluster.commit_as("a", waiting.epoch, offset)
     lead = cluster.leader(cluster.place)
     cluster.until(lambda: cluster.machine(lead).raft_start > had + 1)
-    cluster.nodes[away].boot()
+    cluster.nodes[down].boot()
     applied = cluster.machine(lead).applied_index
-    cluster.until(lambda: away in cluster.up() and cluster.machine(away).applied_index >= applied)
-    assert cluster.group(away, cluster.place).row.generation != before, "it is another log, not the old one gone on"
-    assert cluster.offset(away) == 39
-    cluster.until(lambda: cluster.machine(away).applied_index == cluster.machine(lead).applied_index)
-    assert cluster.machine(away).all_rows() == cluster.machine(lead).all_rows()
+    cluster.until(lambda: down in cluster.up() and cluster.machine(down).applied_index >= applied)
+    assert cluster.group(down, cluster.place).row.generation != before, "it is another log, not the old one gone on"
+    assert cluster.offset(down) == 39
+    cluster.until(lambda: cluster.machine(down).applied_index == cluster.machine(lead).applied_index)
+    assert cluster.machine(down).all_rows() == cluster.machine(lead).all_rows()
 
-    host = cluster.assembly(lead).host
-    cluster.until(lambda: away in host.in_sync(cluster.place))
-    cluster.do(lead, _transfer(cluster, lead, away))
-    cluster.until(lambda: cluster.group(away, cluster.place).can_serve())
-    assert sorted(cluster.known(away).members) == ["a", "b"]
+    local_partitions = cluster.node_core(lead).local_partitions
+    cluster.until(lambda: down in local_partitions.in_sync(cluster.place))
+    cluster.do(lead, _transfer(cluster, lead, down))
+    cluster.until(lambda: cluster.group(down, cluster.place).can_serve())
+    assert sorted(cluster.known(down).members) == ["a", "b"]
     assert cluster.beat("a", waiting.epoch, 0).assigned == (cluster.key,)
     assert cluster.beat("b", waiting.epoch).assigned == ()
     with pytest.raises(UnknownMember):
@@ -107,10 +107,10 @@ def test_who_was_left_behind_knows_offsets_and_members_from_a_snapshot(cluster: 
     with pytest.raises(StaleMember):
         cluster.beat("a", waiting.epoch + 1)
     cluster.commit_as("b", waiting.epoch, 50)
-    assert cluster.offset(away) == 39, "it does not read the partition"
+    assert cluster.offset(down) == 39, "it does not read the partition"
     cluster.commit_as("a", waiting.epoch, 40)
-    assert cluster.offset(away) == 40
+    assert cluster.offset(down) == 40
 
 
 async def _transfer(cluster: Coordinators, source: int, target: int) -> None:
-    cluster.assembly(source).host.transfer(cluster.place, NodeId(target))
+    cluster.node_core(source).local_partitions.transfer(cluster.place, NodeId(target))

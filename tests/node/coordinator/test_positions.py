@@ -91,23 +91,23 @@ def test_nothing_is_removed_by_a_node_that_cannot_hear_of_the_first_consumer_gro
     if cluster.leader(GROUP) == leader:
         cluster.do(leader, transfer(cluster, leader, cluster.others(leader)[0]))
         cluster.until(lambda: not cluster.group(leader, GROUP).is_leader)
-    away = cluster.leader(GROUP)
+    down = cluster.leader(GROUP)
     cluster.keep_for_all()
-    cluster.until(lambda: bool(cluster.image(away).queue_groups))
-    for source, target in ((away, leader), (leader, away)):
+    cluster.until(lambda: bool(cluster.image(down).queue_groups))
+    for source, target in ((down, leader), (leader, down)):
         cluster.network.cut(source, target, Cut.DROP)
     cluster.produce(6, DepthLimit())
     assert cluster.work_off() == 6
     cluster.pass_time(NEWS_S)
     assert GROUPS_TOPIC in cluster.image(leader).topics, "whoever has to know has them made who could tell"
-    assert (GROUPS_TOPIC in cluster.image(away).topics, cluster.log_start()) == (False, 0)
-    assert cluster.leader(GROUP) == away
+    assert (GROUPS_TOPIC in cluster.image(down).topics, cluster.log_start()) == (False, 0)
+    assert cluster.leader(GROUP) == down
     cluster.network.heal_all()
     cluster.until(lambda: cluster.log_start() == 6)
 
 
 async def transfer(cluster: Cluster, source: int, target: int) -> None:
-    cluster.assembly(source).host.transfer(GROUP, NodeId(target))
+    cluster.node_core(source).local_partitions.transfer(GROUP, NodeId(target))
 
 
 def test_whoever_begins_to_read_finds_what_it_was_told_of_though_the_leader_has_not_heard_of_it(
@@ -166,7 +166,7 @@ def names(cluster: Cluster) -> tuple[str, str]:
 def test_only_a_coordinator_answers(cluster: Cluster) -> None:
     cluster.begin(LIMIT)
     leader = cluster.leader()
-    positions = cluster.assembly(leader)._positions
+    positions = cluster.node_core(leader)._positions
     asked = groups_pb2.ReadPositionsRequest(coordinator=CONTROLLER_GROUP, topic_ids=[1]).SerializeToString()
     with pytest.raises(NotLeader):
         cluster.do(leader, positions.handle(asked, 1_000))
@@ -178,7 +178,7 @@ def test_a_coordinator_does_not_answer_for_topics_of_which_it_has_yet_to_hear(cl
     cluster.begin(LIMIT)
     at = cluster.coordinators()[0]
     leader = cluster.leader(at)
-    positions, next_id = cluster.assembly(leader)._positions, cluster.image(leader).next_topic_id
+    positions, next_id = cluster.node_core(leader)._positions, cluster.image(leader).next_topic_id
     asked = groups_pb2.ReadPositionsRequest(coordinator=at, topic_ids=[cluster.topic.topic_id])
     cluster.do(leader, positions.handle(asked.SerializeToString(), 1_000))
     asked.topic_ids.append(next_id)
@@ -191,9 +191,9 @@ def test_there_are_no_consumer_groups_while_there_can_be_none() -> None:
     dropping = DepthLimit(max_records=3, overflow=Overflow.DROP_OLDEST)
     with formed(Cluster()) as cluster:
         leader = cluster.leader()
-        away = cluster.others(leader)[0]
-        cluster.stop(away)
-        cluster.until(lambda: cluster.image(leader).nodes[NodeId(away)].fenced)
+        down = cluster.others(leader)[0]
+        cluster.stop(down)
+        cluster.until(lambda: cluster.image(leader).nodes[NodeId(down)].fenced)
         wish = CreateTopic(
             "orders", partitions=1, replication_factor=2, settings=TopicSettings(2, **settings_for(dropping))
         )

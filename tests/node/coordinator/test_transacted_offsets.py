@@ -46,7 +46,7 @@ def test_the_next_coordinator_of_the_group_knows_what_is_open(cluster: Groups) -
     partitions = cluster.image(cluster.leader()).topics[GROUPS_TOPIC].partitions
     at = partitions[partition_for_key(GROUP.encode(), len(partitions))].group
     lead = cluster.leader(at)
-    cluster.assembly(lead).host.transfer(at, None)
+    cluster.node_core(lead).local_partitions.transfer(at, None)
     cluster.pass_time(SETTLES_S)
     assert cluster.leader(at) != lead
     assert cluster.committed(despite=True) == [1]

@@ -53,7 +53,7 @@ def test_the_next_leader_knows_what_is_reserved(cluster: Queues) -> None:
     transaction = cluster.take_over()
     cluster.ack(messages, transaction)
     group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
-    cluster.assembly(cluster.leader(group)).host.transfer(group, None)
+    cluster.node_core(cluster.leader(group)).local_partitions.transfer(group, None)
     cluster.pass_time(40)
     assert cluster.receive() == []
     cluster.end(transaction, commit=False)

@@ -104,7 +104,7 @@ def test_an_end_that_comes_again_does_not_end_the_next_transaction(cluster: Clus
     group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
     again = TransactionEnd(ProducerId(second.producer_id), second.producer_epoch, True, 1, is_new_epoch=True)
     lead = cluster.leader(group)
-    cluster.do(lead, cluster.assembly(lead).host.end_transaction(group, again, 5_000))
+    cluster.do(lead, cluster.node_core(lead).local_partitions.end_transaction(group, again, 5_000))
     assert cluster.read() == ["one"]
     cluster.end(second, commit=False)
     cluster.pass_time(SETTLES_S)
@@ -215,11 +215,11 @@ def test_the_next_coordinator_ends_what_was_decided(cluster: Cluster, monkeypatc
     async def nothing(*_: Any) -> str:
         return "not today"
 
-    monkeypatch.setattr(cluster.assembly(node)._ends, "_send", nothing)
+    monkeypatch.setattr(cluster.node_core(node)._ends, "_send", nothing)
     cluster.end(transaction, commit=True)
     cluster.pass_time(SETTLES_S)
     assert cluster.read() == [], "decided, and not told"
-    cluster.assembly(node).host.transfer(at, None)
+    cluster.node_core(node).local_partitions.transfer(at, None)
     cluster.pass_time(2 * SETTLES_S)
     assert cluster.coordinator()[1] != node
     assert (cluster.read(0), cluster.read(1)) == (["one"], ["two"])
@@ -232,12 +232,12 @@ def test_a_leader_that_was_deposed_takes_nothing_of_a_transaction(cluster: Clust
     transaction = cluster.take_over()
     group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
     lead = cluster.leader(group)
-    host = cluster.assembly(lead).host
-    with host.enlisting(group, transaction.producer_id) as enlistment:  # type: ignore[arg-type]
-        host.transfer(group, None)
+    local_partitions = cluster.node_core(lead).local_partitions
+    with local_partitions.enlisting(group, transaction.producer_id) as enlistment:  # type: ignore[arg-type]
+        local_partitions.transfer(group, None)
         cluster.pass_time(SETTLES_S)
         assert enlistment.is_void
-    with pytest.raises(NotLeader), host.enlisting(group, transaction.producer_id):  # type: ignore[arg-type]
+    with pytest.raises(NotLeader), local_partitions.enlisting(group, transaction.producer_id):  # type: ignore[arg-type]
         pass
 
 
@@ -249,7 +249,7 @@ def test_a_coordinator_that_was_deposed_without_knowing_it_fences_nobody(cluster
     cluster.cut_off(old)
     others = cluster.others(old)
     cluster.until(lambda: any(cluster.group(other, at).can_serve() for other in others))
-    coordinating = cluster.assembly(old).transactions
+    coordinating = cluster.node_core(old).transactions
     for name in ("billing", "another"):
         now = cluster.take_over(name, node=NodeId(others[0]))
         asked = coordinating.enlist(at, name, (now.producer_id, now.producer_epoch), [], [], 100)
@@ -330,7 +330,7 @@ def test_the_next_transaction_begins_as_soon_as_all_parts_know_of_the_last_end(c
     """Who came while that was written down was never told, and waited for as long as its call might take."""
     transaction = cluster.take_over()
     at, node = cluster.coordinator()
-    coordinator = cluster.assembly(node).transactions
+    coordinator = cluster.node_core(node).transactions
     part = TopicPartition(cluster.image(node).topics["orders"].topic_id, 0)
 
     async def begin_and_end(known: tuple[int, int], after_s: float) -> tuple[tuple[int, int], float]:
@@ -354,7 +354,7 @@ def test_batches_that_follow_each_other_keep_their_order_from_the_first_one_on(c
     transaction = cluster.take_over()
     group = cluster.image(cluster.leader()).topics["orders"].partitions[0].group
     lead = cluster.leader(group)
-    calls = cluster.assembly(lead).calls
+    dispatcher = cluster.node_core(lead).dispatcher
 
     def numbered(sequence: int) -> bytes:
         batch = make_batch(
@@ -370,7 +370,9 @@ def test_batches_that_follow_each_other_keep_their_order_from_the_first_one_on(c
     async def produce() -> None:
         async with asyncio.TaskGroup() as sending:
             for sequence in range(60):
-                sending.create_task(calls.serve("/raftmq.v1.Broker/Produce", numbered(sequence), 20_000, ANONYMOUS))
+                sending.create_task(
+                    dispatcher.serve("/raftmq.v1.Broker/Produce", numbered(sequence), 20_000, ANONYMOUS)
+                )
                 await asyncio.sleep(0.001 if sequence % 3 else 0)
 
     for _ in range(3):
@@ -386,7 +388,7 @@ def test_a_coordinator_that_has_yet_to_hear_of_a_new_partition_tells_it_once_it_
     added = TopicPartition(cluster.image(node).topics["orders"].topic_id, 2)
 
     async def tell_and_add() -> None:
-        telling = cluster.assembly(node)._ends.tell(End(ProducerId(7), 0, False, 1), Term(1), [added], [])
+        telling = cluster.node_core(node)._ends.tell(End(ProducerId(7), 0, False, 1), Term(1), [added], [])
         await asyncio.gather(telling, cluster.at(node).alter_topic(AlterTopic("orders", partitions=3), 20_000))
 
     cluster.do(node, tell_and_add())

@@ -9,7 +9,7 @@ import pytest
 from raftmq.common.health.health import Level
 from raftmq.errors import NoLeader, PermissionDenied, RaftmqError
 from raftmq.node.broker.dispatch.deadlines import CallContext
-from raftmq.node.broker.monitoring.hanging_transactions import Holding, Position, find_holding
+from raftmq.node.broker.monitoring.hanging_transactions import HangingTransaction, Position, find_holding
 from raftmq.v1 import broker_pb2, transactions_pb2
 
 OPEN, COMMITTING = transactions_pb2.TRANSACTION_STATE_OPEN, transactions_pb2.TRANSACTION_STATE_COMMITTING
@@ -57,13 +57,13 @@ def listing(state: Any, open_s: int = 0) -> transactions_pb2.TransactionListing:
     return found
 
 
-async def find(nodes: Nodes, *positions: Position) -> Holding | None:
+async def find(nodes: Nodes, *positions: Position) -> HangingTransaction | None:
     return await find_holding(nodes, cast(CallContext, None), positions or [Position("orders", 1, 0), HERE])
 
 
 async def test_the_open_transaction_is_named() -> None:
     found = await find(Nodes(listing(OPEN, open_s=50)))
-    assert found == Holding(HERE, "bill ing", 50_000)
+    assert found == HangingTransaction(HERE, "bill ing", 50_000)
     explained = found.explain(["3 members"])
     assert explained.level is Level.DEGRADED
     assert explained.cause == (

@@ -29,7 +29,7 @@ def request(
 
 
 def append(
-    host: LocalPartitions,
+    local_partitions: LocalPartitions,
     group: int,
     batch: CheckedBatch,
     acks: Acks = Acks.ALL,
@@ -39,7 +39,9 @@ def append(
     depth: DepthLimit = NO_LIMIT,
     queue_groups: Sequence[QueueGroupRecord] = (),
 ) -> Coroutine[Any, Any, Ack]:
-    return host.append(GroupId(group), request(batch, acks, min_in_sync, expected, depth, queue_groups), timeout_ms)
+    return local_partitions.append(
+        GroupId(group), request(batch, acks, min_in_sync, expected, depth, queue_groups), timeout_ms
+    )
 
 
 def acked(answers: list[Ack | RaftmqError]) -> Ack:

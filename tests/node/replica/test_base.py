@@ -10,19 +10,19 @@ import pytest
 
 from raftmq.common.ids import Generation, LogIndex, Offset, StoreId, Term
 from raftmq.core.records import base as records
-from raftmq.core.records.base import DELETION, KEY, RECORD, ROW, BaseRow
+from raftmq.core.records.base import DELETION, KEY, RECORD, ROW, SegmentRow
 from raftmq.core.records.batch import (
     decode_records,
 )
 from raftmq.node.interfaces import BatchRow, PutHeld, StorageError
 from raftmq.node.replica.compaction import segment
 from raftmq.node.replica.compaction.segment import (
-    FoldOrder,
+    CompactionStep,
     first_since,
     make_slice,
-    read_base,
-    read_base_records,
     read_records,
+    read_segment,
+    read_segment_records,
 )
 from raftmq.node.storage.memory import MemoryStore
 from raftmq.v1 import types_pb2
@@ -51,19 +51,19 @@ class Base:
     def __init__(self, log: Log) -> None:
         self.log = log
         self.generation = GENERATION
-        self.row = BaseRow()
+        self.row = SegmentRow()
         self.first = LogIndex(1)
         self.slices = 0
 
     def step(self, *, end: int = 0, before: int = EVERYTHING, deletions_before: int = 0, log_start: int = 0) -> bool:
         """One slice. Returns whether there is more to do for this order."""
-        order = FoldOrder(
+        order = CompactionStep(
             self.generation, self.row, self.first, LogIndex(end), Offset(before), tuple(self.log.aborted),
             Offset(deletions_before), Offset(log_start),
         )  # fmt: skip
         made = make_slice(self.log.store, order)
         self.log.store.write([PutHeld(self.generation, made.rows)])
-        self.row, self.slices = made.base, self.slices + 1
+        self.row, self.slices = made.segment, self.slices + 1
         if made.last is not None:
             self.first = LogIndex(made.last.index + 1)
         return self.first < end or self.row.deletions_before < deletions_before or self.row.log_start < log_start
@@ -71,7 +71,7 @@ class Base:
     def read(self, offset: int = 0, max_bytes: int = EVERYTHING) -> Iterator[Written]:
         """As a reader does it, from `offset` on."""
         while (
-            found := read_base_records(self.log.store, self.generation, Offset(offset), max_bytes, Term(1))
+            found := read_segment_records(self.log.store, self.generation, Offset(offset), max_bytes, Term(1))
         ) is not None:
             for batch in found.batches:
                 header = types_pb2.BatchHeader.FromString(batch.header)
@@ -88,7 +88,7 @@ class Base:
     def check(self) -> None:
         row = self.row
         assert list(self.read()) == expected(self.log, row.before, row.deletions_before, row.log_start)
-        assert read_base(self.log.store, self.generation) == row
+        assert read_segment(self.log.store, self.generation) == row
         rows = list(self.log.store.held(self.generation, RECORD, KEY))
         hashes = [records.hash_of_record(records.key_offset(key), value) for key, value in rows]
         assert row.digest == sum(int.from_bytes(one, "big") for one in hashes) % 2**128
@@ -146,10 +146,10 @@ def test_a_reader_may_begin_anywhere_and_take_little_at_a_time() -> None:
     for offset in range(log.next_offset):
         wanted = [written for written in everything if written.offset >= offset]
         assert list(found.read(offset, max_bytes=1)) == wanted
-        read = read_base_records(log.store, GENERATION, Offset(offset), 1, Term(4))
+        read = read_segment_records(log.store, GENERATION, Offset(offset), 1, Term(4))
         assert read is not None
         assert [batch.term for batch in read.batches] == [4] * bool(wanted), "one at a time"
-    assert read_base_records(log.store, GENERATION, Offset(log.next_offset), 1, Term(4)) is None
+    assert read_segment_records(log.store, GENERATION, Offset(log.next_offset), 1, Term(4)) is None
 
 
 def test_records_are_read_together_only_if_they_are_of_one_second() -> None:
@@ -160,7 +160,7 @@ def test_records_are_read_together_only_if_they_are_of_one_second() -> None:
     found = Base(log)
     while found.step(end=log.next_index):
         pass
-    read = read_base_records(log.store, GENERATION, Offset(0), EVERYTHING, Term(1))
+    read = read_segment_records(log.store, GENERATION, Offset(0), EVERYTHING, Term(1))
     assert read is not None
     assert [(batch.base_offset, batch.count, batch.wall_ms) for batch in read.batches] == [
         (0, 3, 300), (3, 3, 1200), (6, 3, 2100), (9, 1, 3000),
@@ -182,7 +182,7 @@ def test_a_batch_that_nobody_can_read_stays_as_it_came() -> None:
         pass
     assert (found.row.records, found.row.before) == (6, 7)
     for offset in (0, 3, 5):
-        read = read_base_records(log.store, GENERATION, Offset(offset), EVERYTHING, Term(1))
+        read = read_segment_records(log.store, GENERATION, Offset(offset), EVERYTHING, Term(1))
         assert read is not None
         whole, newest = read.batches
         assert (whole.base_offset, whole.next_offset, whole.payload) == (1, 6, b"no records")
@@ -219,7 +219,7 @@ def test_damage_is_told() -> None:
     (key, value), *_ = log.store.held(GENERATION, RECORD, KEY)
     log.store.write([PutHeld(GENERATION, ((key, value[:-1] + b"?"),))])
     for read in (
-        lambda: read_base_records(log.store, GENERATION, Offset(0), EVERYTHING, Term(1)),
+        lambda: read_segment_records(log.store, GENERATION, Offset(0), EVERYTHING, Term(1)),
         lambda: found.step(log_start=log.next_offset),
     ):
         with pytest.raises(StorageError, match="checksum"):
@@ -230,7 +230,7 @@ def test_damage_is_told() -> None:
         found.step(log_start=log.next_offset)
     log.store.write([PutHeld(GENERATION, ((ROW, b"?"),))])
     with pytest.raises(StorageError, match="cannot be read"):
-        read_base(log.store, GENERATION)
+        read_segment(log.store, GENERATION)
 
 
 class Moving(MemoryStore):

@@ -32,7 +32,7 @@ class Prices(Table, Queue):
         self.do(leader, self.at(leader).queue_groups.set(SetQueueGroup("orders", "workers", settings), 10_000))
 
     def write_and_acknowledge(self) -> None:
-        queues = self.assembly(self.lead).queues
+        queues = self.node_core(self.lead).queues
         for key, value in PRICES.items():
             self.put(key, value)
             (token,) = tokens_of(self.do(self.lead, receive(queues, self.known)))
@@ -68,6 +68,6 @@ def test_compaction_that_is_turned_on_later_keeps_the_keys_for_new_consumer_grou
 def test_a_leader_that_does_not_know_the_topics_settings_removes_nothing(prices: Prices) -> None:
     prices.add_group(QueueSettings(retention="delete_on_ack"))
     prices.pass_time(1)
-    prices.assembly(prices.lead).replicas.maintenance.clear_settings(GROUP)
+    prices.node_core(prices.lead).replicas.maintenance.clear_settings(GROUP)
     prices.write_and_acknowledge()
     assert prices.read(0) == PRICES

@@ -53,13 +53,13 @@ def test_deleted_records_leave_the_base_on_every_node(table: Table) -> None:
     with pytest.raises(OffsetOutOfRange):
         table.read(11)
     table.pass_time(5)
-    bases = {table.group(number, GROUP).folding.base for number in table.nodes}
-    (base,) = bases
-    assert base is not None
-    assert (base.log_start, base.records) == (12, 8)
+    bases = {table.group(number, GROUP).compaction_state.segment for number in table.nodes}
+    (segment,) = bases
+    assert segment is not None
+    assert (segment.log_start, segment.records) == (12, 8)
     assert delete(table, 20) == 20
     table.pass_time(5)
-    assert {table.group(number, GROUP).folding.base.records for number in table.nodes} == {0}  # type: ignore[union-attr]
+    assert {table.group(number, GROUP).compaction_state.segment.records for number in table.nodes} == {0}  # type: ignore[union-attr]
     table.put(1, b"again")
     assert table.read(20) == {20: b"again"}
 
@@ -105,7 +105,7 @@ def test_turned_off_compaction_leaves_what_there_is(table: Table) -> None:
     table.do(leader, table.at(leader).alter_topic(AlterTopic("orders", changes), 20_000))
     table.pass_time(200)
     assert table.read(table.group(table.lead, GROUP).machine.log_start_offset) == {}
-    assert {table.group(number, GROUP).folding.base.records for number in table.nodes} == {0}  # type: ignore[union-attr]
+    assert {table.group(number, GROUP).compaction_state.segment.records for number in table.nodes} == {0}  # type: ignore[union-attr]
 
 
 def test_queue_groups_hold_compaction_back_but_for_what_can_lie_beside_the_log() -> None:
@@ -125,18 +125,18 @@ def test_queue_groups_hold_compaction_back_but_for_what_can_lie_beside_the_log()
         queue.park_next()
         put(1, 2, 3)
         queue.pass_time(40)
-        fold = queue.machine.fold
-        assert fold is not None
-        assert fold.before == 1, "the others are ready for workers"
+        target = queue.machine.compaction_target
+        assert target is not None
+        assert target.before == 1, "the others are ready for workers"
         assert list(queue.machine.queues.held.records) == [0], "it is parked, and outlives the log"
-        queues = queue.assembly(queue.lead).queues
+        queues = queue.node_core(queue.lead).queues
         received = queue.do(queue.lead, receive(queues, queue.known))
         queue.do(queue.lead, settle(queues, queue.known, tokens_of(received), SettleKind.ACK))
         put(4)
         queue.pass_time(40)
-        fold = queue.machine.fold
-        assert fold is not None
-        assert fold.before == 4
+        target = queue.machine.compaction_target
+        assert target is not None
+        assert target.before == 4
         assert queue.do(queue.lead, redrive(queues, queue.known, 1)).redriven == 1
         again = queue.do(queue.lead, receive(queues, queue.known))
         assert len(tokens_of(again)) >= 1
@@ -159,10 +159,10 @@ def test_the_last_tombstone_of_a_quiet_partition_removes_the_value_and_expires()
     with made(cleanup_policy="compact", max_compaction_lag_ms=1_000, delete_retention_ms=20_000) as table:
         table.put(0, b"address")
         table.put(0, None)
-        table.until(lambda: table.group(table.lead, GROUP).folding.readable_before == 2, 30)
+        table.until(lambda: table.group(table.lead, GROUP).compaction_state.readable_before == 2, 30)
         assert table.read(0) == {1: b""}
         table.pass_time(30)
-        assert {table.group(number, GROUP).folding.base.records for number in table.nodes} == {0}  # type: ignore[union-attr]
+        assert {table.group(number, GROUP).compaction_state.segment.records for number in table.nodes} == {0}  # type: ignore[union-attr]
         fetched = table.fetch(table.lead, 0)
         assert (fetched.batches, fetched.next_offset) == ([], 2)
         last_index = table.group(table.lead, GROUP).node.last_index

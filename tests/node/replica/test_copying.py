@@ -108,11 +108,11 @@ async def test_logs_are_read_no_faster_than_is_allowed(world: World, monkeypatch
 
 async def test_backups_do_not_take_all_that_a_node_has(world: World) -> None:
     source = copies(world, 1)
-    under_way = [source.state(GROUP, FIRST) for _ in range(AT_ONCE)]
-    for parts in under_way:
+    in_flight = [source.state(GROUP, FIRST) for _ in range(AT_ONCE)]
+    for parts in in_flight:
         await anext(parts)
     with pytest.raises(Overloaded):
         await anext(source.state(GROUP, FIRST))
-    for parts in under_way:
+    for parts in in_flight:
         await parts.aclose()
     assert await anext(source.state(GROUP, FIRST))

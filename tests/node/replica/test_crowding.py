@@ -17,7 +17,7 @@ from tests.node.replica.appends import request
 from tests.node.replica.world import World
 
 GROUPS = [GroupId(number) for number in range(1, 31)]
-LEADER, AWAY = NodeId(1), NodeId(3)
+LEADER, DOWN = NodeId(1), NodeId(3)
 BYTES_PER_MS = 2_000
 KIB = 1024
 
@@ -33,17 +33,17 @@ class SlowLink(World):
         super().__init__(tail_bytes=tail_bytes)
 
     def has_room(self, source: NodeId, target: NodeId, channel: Channel, more: int) -> bool:
-        return (source, target) != (LEADER, AWAY) or self.queues[channel].has_room(channel, more)
+        return (source, target) != (LEADER, DOWN) or self.queues[channel].has_room(channel, more)
 
     def send(self, source: NodeId, target: NodeId, channel: Channel, frame: Frame) -> None:
-        if (source, target) != (LEADER, AWAY) or (source, target) in self.cut:
+        if (source, target) != (LEADER, DOWN) or (source, target) in self.cut:
             super().send(source, target, channel, frame)
         elif self.queues[channel].offer(encode_frame(frame)):
             self._carry(channel)
         else:
             self.overflows += 1
             self.queues[channel].clear()
-            self._at(100, self.nodes[LEADER], partial(self.nodes[LEADER].replicas.on_peer_up, AWAY, channel))
+            self._at(100, self.nodes[LEADER], partial(self.nodes[LEADER].replicas.on_peer_up, DOWN, channel))
 
     def _carry(self, channel: Channel) -> None:
         if channel in self.busy or (data := self.queues[channel].take()) is None:
@@ -53,7 +53,7 @@ class SlowLink(World):
         def arrive() -> None:
             self.busy.discard(channel)
             self.bytes += len(data)
-            source, target = self.nodes[LEADER], self.nodes[AWAY]
+            source, target = self.nodes[LEADER], self.nodes[DOWN]
             decoded = decode_frame(parse_frame(data), source.replica, target.replica)
             target.replicas.on_frame(source.info, decoded.frame)
             self._carry(channel)
@@ -67,7 +67,7 @@ class SlowLink(World):
             for node in self.nodes.values():
                 node.replicas.create(group, members, eager=node.number == LEADER)
         assert self.run(20_000, lambda: all(self.group(LEADER, group).can_serve() for group in GROUPS))
-        self.cut_off(AWAY)
+        self.cut_off(DOWN)
         for _ in range(3):
             answers: list[object] = []
             for group in GROUPS:
@@ -85,7 +85,7 @@ class SlowLink(World):
         replicas.touch(group)
 
     def is_level(self) -> bool:
-        return all(self.group(AWAY, g).node.last_index == self.group(LEADER, g).node.last_index for g in GROUPS)
+        return all(self.group(DOWN, g).node.last_index == self.group(LEADER, g).node.last_index for g in GROUPS)
 
 
 def test_a_node_that_is_behind_in_many_groups_gets_everything_once_and_as_fast_as_its_link_is() -> None:
@@ -102,18 +102,18 @@ def test_a_node_that_is_behind_in_many_groups_gets_everything_once_and_as_fast_a
 
 
 def test_those_who_found_no_room_ask_again_some_at_a_time_in_the_order_in_which_they_came() -> None:
-    full = {AWAY}
+    full = {DOWN}
     links = LinkFlowControl(lambda node, channel, more: node not in full and more < 1_000)
     groups = [GroupId(number) for number in range(AT_ONCE + 3, 0, -1)]
-    assert not any(links.takes(group, AWAY, Channel.BULK) for group in groups)
+    assert not any(links.takes(group, DOWN, Channel.BULK) for group in groups)
     assert links.next() == [], "there is no room yet"
     full.clear()
     assert links.next() == groups[:AT_ONCE]
     assert links.next() == groups[AT_ONCE:]
     assert links.next() == []
-    assert links.takes(groups[0], AWAY, Channel.BULK)
-    links.fill(AWAY, Channel.BULK, 1_000)
-    assert not links.takes(groups[1], AWAY, Channel.BULK), "what this round sends counts, too"
-    assert links.takes(groups[1], AWAY, Channel.RAFT), "the other stream has a queue of its own"
+    assert links.takes(groups[0], DOWN, Channel.BULK)
+    links.fill(DOWN, Channel.BULK, 1_000)
+    assert not links.takes(groups[1], DOWN, Channel.BULK), "what this round sends counts, too"
+    assert links.takes(groups[1], DOWN, Channel.RAFT), "the other stream has a queue of its own"
     links.begin()
-    assert links.takes(groups[1], AWAY, Channel.BULK)
+    assert links.takes(groups[1], DOWN, Channel.BULK)

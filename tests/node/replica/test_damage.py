@@ -201,7 +201,7 @@ def test_a_reader_that_meets_damage_is_told_and_the_next_one_is_served_elsewhere
     partition.until(lambda: partition.lead != lead, seconds=60)
     assert [b.base_offset for b in partition.fetch(partition.lead, 0).batches] == [0, 1, 2]
     partition.until(lambda: partition.group(lead, GROUP).row.damaged is None)
-    assert partition.assembly(lead).elections.started_over == 1
+    assert partition.node_core(lead).elections.started_over == 1
 
 
 def test_only_where_the_others_are_a_majority() -> None:

@@ -49,13 +49,13 @@ def test_the_entries_are_gone_from_every_disk(partition: Partition) -> None:
 
 def test_a_replica_that_was_behind_keeps_the_entries_for_a_while_only(partition: Partition) -> None:
     lead = partition.lead
-    away = next(other for other in partition.others(lead) if other != partition.leader())
-    partition.nodes[away].speed.hung = True
+    down = next(other for other in partition.others(lead) if other != partition.leader())
+    partition.nodes[down].speed.hung = True
     for _ in range(2):
         partition.produce(lead, bytes(600_000), acks=Acks.QUORUM)
     delete(partition, RECORDS + 2)
     assert partition.group(lead, GROUP).extents.size > 1_000_000, "the replica may still come back for them"
-    partition.nodes[away].speed.hung = False
+    partition.nodes[down].speed.hung = False
     partition.pass_time(30)
     assert partition.group(partition.lead, GROUP).extents.size < 1_000_000
 

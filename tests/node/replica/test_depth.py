@@ -431,5 +431,5 @@ def test_what_was_appended_before_stands_behind_nobody(partition: Partition) -> 
     partition.pass_time(1)
 
 
-async def _blocked(host: LocalPartitions, limit: DepthLimit) -> Ack:
-    return await append(host, GROUP, batch(), Acks.ALL, 2, 30_000, None, limit)
+async def _blocked(local_partitions: LocalPartitions, limit: DepthLimit) -> Ack:
+    return await append(local_partitions, GROUP, batch(), Acks.ALL, 2, 30_000, None, limit)

@@ -256,7 +256,7 @@ async def test_a_stalled_write_is_tried_again_while_the_loop_goes_on() -> None:
 
 async def test_a_stall_without_an_end_does_not_keep_a_node_from_stopping(monkeypatch: pytest.MonkeyPatch) -> None:
     """The disk is full, say. What waits was promised to nobody."""
-    monkeypatch.setattr("raftmq.node.replica.driver.STALL_PATIENCE_S", 0.0)
+    monkeypatch.setattr("raftmq.node.replica.driver.STALL_TIMEOUT_S", 0.0)
     async with running() as bench:
         bench.disk.stalls = 1 << 60
         await bench.put(1)

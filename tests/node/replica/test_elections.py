@@ -80,8 +80,8 @@ def test_after_a_death_everybody_asks_in_its_turn() -> None:
 def test_who_cannot_win_takes_nobodys_place() -> None:
     world = World()
     world.run(500)
-    me, strangers = world.nodes[NodeId(1)].replica, {ReplicaId(NodeId(n), StoreId(n)) for n in (8, 9)}
-    create(world, MANY, frozenset({me, *strangers}))
+    me, unknown = world.nodes[NodeId(1)].replica, {ReplicaId(NodeId(n), StoreId(n)) for n in (8, 9)}
+    create(world, MANY, frozenset({me, *unknown}))
     world.create_group()
     assert world.run(300, lambda: served(world, [GROUP]))
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftmq.common.ids import LogIndex, Offset
-from raftmq.node.replica.compaction.policy import LITTLE_BYTES, LITTLE_MS, Compaction, plan_fold
+from raftmq.node.replica.compaction.policy import LITTLE_BYTES, LITTLE_MS, Compaction, plan_compaction
 from raftmq.node.replica.log import Extents
 from tests.node.storage.build import LogBuilder
 
@@ -28,7 +28,7 @@ def plan(found: Extents, wanted: Compaction = EAGER, **changes: int) -> tuple[in
         "folded": 0, "base_bytes": 0, "most": 1 << 40, "wall_ms": 100_000, "needed_from": 1 << 40,
         "held_bytes_max": 1 << 40, "little_ms": 0,
     } | changes  # fmt: skip
-    return plan_fold(found, wanted, **given)  # type: ignore[arg-type]
+    return plan_compaction(found, wanted, **given)  # type: ignore[arg-type]
 
 
 def test_the_newest_batch_goes_once_the_partition_is_quiet() -> None:

@@ -51,31 +51,31 @@ def test_slices_are_made_for_nothing_only_if_the_log_begins_elsewhere(world: Wor
     leader, table = world.elect(), Table(world)
     world.compact(Compaction())
     fill(table, leader, Random(1), 30)
-    assert world.run(4 * TRIM_INTERVAL, lambda: world.group(leader).folding.is_due(world.group(leader)))
+    assert world.run(4 * TRIM_INTERVAL, lambda: world.group(leader).compaction_state.is_due(world.group(leader)))
     group, store = world.group(leader), world.nodes[NodeId(leader)].store
-    while (order := group.folding.order(group)) is None:
+    while (order := group.compaction_state.order(group)) is None:
         world.run(1)
     made = make_slice(store, order)
     table.put(leader, (b"1", b"another"))
-    assert group.folding.offer(made)
-    before = group.folding.base
+    assert group.compaction_state.offer(made)
+    before = group.compaction_state.segment
     table.put(leader, (b"2", b"another"))
-    assert group.folding.base != before
+    assert group.compaction_state.segment != before
 
 
 def test_a_follower_that_was_away_gets_the_base_by_snapshot() -> None:
     world = World(held_bytes_max=0).create_group()
     leader, table = world.elect(), Table(world)
     fill(table, leader, Random(2), 5)
-    away = next(number for number in world.nodes if number != leader)
+    down = next(number for number in world.nodes if number != leader)
     world.run(1_000)
-    world.crash(away)
+    world.crash(down)
     world.run(WAITED_FOR)
     world.compact(Compaction())
     fill(table, leader, Random(3), 60, keys=100)
     world.run(2 * TRIM_INTERVAL)
     assert world.group(leader).row.raft_start > 50
-    world.restart(away)
+    world.restart(down)
     assert world.run(60_000, lambda: settled(world)), world.describe()
     assert [order.from_index for order in world.fetches] == [0]
     rows = {table.check(number) for number in world.nodes}
@@ -87,10 +87,10 @@ def test_a_snapshot_goes_on_only_if_its_source_knows_what_was_aborted() -> None:
     """Its state comes last, from a replica that may have compacted, and forgotten, what came before."""
     world = World(held_bytes_max=0).create_group()
     leader, table = NodeId(world.elect()), Table(world)
-    away = next(number for number in world.nodes if number != leader)
+    down = next(number for number in world.nodes if number != leader)
     fill(table, leader, Random(2), 5)
     world.run(1_000)
-    world.cut_off(away)
+    world.cut_off(down)
     world.compact(Compaction())
     fill(table, leader, Random(3), 30)
     world.run(WAITED_FOR + 2 * TRIM_INTERVAL)
@@ -103,7 +103,7 @@ def test_a_snapshot_goes_on_only_if_its_source_knows_what_was_aborted() -> None:
     def parts(first: int) -> list[SnapshotPart]:
         return list(world._parts(world.nodes[leader], SnapshotFetch(GROUP, leader, LogIndex(first))))
 
-    installer = world.nodes[away].replicas.installer
+    installer = world.nodes[down].replicas.installer
     received = [part for part in parts(0) if not isinstance(part, SnapshotState | SnapshotEnd)]
     for part in received:
         assert not installer.take(GROUP, part, lambda: None)

@@ -63,7 +63,7 @@ class Limited(Queue):
 
     def take(self, count: int, name: str = "workers") -> list[DeliveryToken]:
         group = next(group for group in self.groups if group.name == name)
-        queues = self.assembly(self.lead).queues
+        queues = self.node_core(self.lead).queues
         received = self.do(self.lead, receive(queues, group, count, 60_000, 1_000))
         return tokens_of(received)
 
@@ -71,14 +71,14 @@ class Limited(Queue):
         self, claims: list[DeliveryToken], kind: SettleKind = SettleKind.ACK, delay_ms: int | None = None
     ) -> None:
         request = SettleRequest(claims, kind, 5_000, delay_ms)
-        queues = self.assembly(self.lead).queues
+        queues = self.node_core(self.lead).queues
         self.do(self.lead, ask(queues, self.groups[0], lambda group: group.settle(request)))
 
     def hand_over(self, claims: list[DeliveryToken], name: str = "workers", results: int = 1) -> Ack:
         """Acknowledge messages and append what came of them."""
         group = next(group for group in self.groups if group.name == name)
         append = request(batch(results), queue_groups=self.groups)
-        answer = self.do(self.lead, publish(self.assembly(self.lead).queues, group, claims, append))
+        answer = self.do(self.lead, publish(self.node_core(self.lead).queues, group, claims, append))
         assert isinstance(answer, Ack)
         return answer
 

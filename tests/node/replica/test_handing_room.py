@@ -35,13 +35,13 @@ class Full(Queue):
         return self.take(3, lease_ms)
 
     def take(self, count: int, lease_ms: int = LEASE_MS) -> list[DeliveryToken]:
-        queues = self.assembly(self.lead).queues
+        queues = self.node_core(self.lead).queues
         received = self.do(self.lead, receive(queues, self.known, 10, lease_ms))
         assert len(received.deliveries) == count
         return tokens_of(received)
 
     def ack(self, claim: DeliveryToken) -> None:
-        queues = self.assembly(self.lead).queues
+        queues = self.node_core(self.lead).queues
         self.do(self.lead, settle(queues, self.known, [claim]))
 
     def hand_over(
@@ -50,7 +50,7 @@ class Full(Queue):
         asked = check_batch(
             make_batch([types_pb2.Record(value=b"result")], message_id=f"{claim.offset}"), max_batch_bytes=1 << 20
         )
-        queues = self.assembly(self.lead).queues
+        queues = self.node_core(self.lead).queues
         work = publish(queues, self.known, [claim], request(asked, depth=limit), timeout_ms)
         return self.process(self.lead).loop.create_task(work)
 
@@ -101,8 +101,8 @@ def test_nobody_waits_without_need(full: Full, limit: DepthLimit) -> None:
     task = full.hand_over(claims[0], limit=limit)
     full.until(task.done)
     assert full.agenda.now - began < 1_000_000
-    refusal = task.exception()
-    assert isinstance(refusal, QueueFull) if limit.overflow is Overflow.REJECT else refusal is None
+    error = task.exception()
+    assert isinstance(error, QueueFull) if limit.overflow is Overflow.REJECT else error is None
 
 
 def test_whose_lease_ends_while_it_waits_publishes_nothing(full: Full) -> None:
@@ -139,7 +139,7 @@ def test_memory_is_given_back_once_where_the_caller_goes_in_the_moment_of_the_ap
     """The batch is in the log by then: what waits for its acknowledgement gives the memory back, and nobody else."""
     claims = full.fill()
     host = full.host(full.lead)
-    leader = full.assembly(full.lead).queues.leader(GROUP)
+    leader = full.node_core(full.lead).queues.leader(GROUP)
     task = full.hand_over(claims[0], limit=replace(LIMIT, max_records=10))
     appended = leader.when_idle
 

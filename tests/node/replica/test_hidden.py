@@ -8,7 +8,7 @@ import pytest
 
 from raftmq.common.ids import Offset, QueueId
 from raftmq.core.partition.queues.group import QueueGroup
-from raftmq.core.partition.queues.records import Held
+from raftmq.core.partition.queues.records import HeldRecords
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import BATCH_VERSION, FLAG_COMMIT, FLAG_CONTROL, FLAG_TRANSACTIONAL, TRANSACTION_VERSION
@@ -90,7 +90,9 @@ def test_a_queue_group_counts_only_the_messages_that_it_has_yet_to_see() -> None
     log = Log()
     log.write(2)
     log.abort(50)
-    group = QueueGroupDepth(QueueId(1), "workers", DepthLimit(max_records=2), QueueGroup(QueueSettings(), 0, Held()))
+    group = QueueGroupDepth(
+        QueueId(1), "workers", DepthLimit(max_records=2), QueueGroup(QueueSettings(), 0, HeldRecords())
+    )
     assert group.depth(log.extents, log.end, 0, wall_ms=3).records == 2
     assert group.fitting(log.extents, log.end) is None
 

@@ -410,6 +410,6 @@ def test_a_produce_during_a_transfer_is_refused_and_can_be_tried_again(partition
 
 def test_a_node_that_stops_hands_over_everything_it_leads(partition: Partition) -> None:
     lead = partition.lead
-    partition.do(lead, partition.assembly(lead).hand_over())
+    partition.do(lead, partition.node_core(lead).hand_over())
     assert partition.host(lead).led_groups() == []
     assert partition.lead != lead

@@ -401,13 +401,13 @@ def test_a_forged_term_is_dropped_and_a_large_one_is_followed(world: World) -> N
 
 def test_frames_of_a_node_that_is_none_of_the_cluster_do_nothing(world: World) -> None:
     leader = world.elect()
-    target, stranger = node(world, leader), ReplicaId(NodeId(9), StoreId(109))
+    target, outsider = node(world, leader), ReplicaId(NodeId(9), StoreId(109))
     term = world.group(leader).node.term
     before = world.group(leader).node.status()
     for message in (
-        RequestVote(stranger, target.replica, Term(term + 1), LogIndex(99), term, transfer=True),
-        AppendReply(stranger, target.replica, Term(term + 1), LogIndex(99)),
-        AppendEntries(stranger, target.replica, Term(term + 1), LogIndex(0), Term(0), (), LogIndex(99)),
+        RequestVote(outsider, target.replica, Term(term + 1), LogIndex(99), term, transfer=True),
+        AppendReply(outsider, target.replica, Term(term + 1), LogIndex(99)),
+        AppendEntries(outsider, target.replica, Term(term + 1), LogIndex(0), Term(0), (), LogIndex(99)),
     ):
         target.replicas.on_frame(
             PeerInfo(NodeId(9), StoreId(109), BootCount(1)), Frame(messages=(GroupMessage(GROUP, message),))

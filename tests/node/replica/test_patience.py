@@ -9,7 +9,7 @@ import pytest
 from raftmq.common.ids import BootCount, NodeId, ReplicaId, StoreId, Tick
 from raftmq.core.raft.config import RaftConfig
 from raftmq.node.interfaces import NodeHeartbeat, PeerInfo
-from raftmq.node.replica.liveness.election_timeout import AHEAD, CEILING, Lateness, Patience
+from raftmq.node.replica.liveness.election_timeout import AHEAD, CEILING, AdaptiveTimeout, LoopLag
 from raftmq.node.replica.liveness.heartbeats import NodeHeartbeats
 from tests.node.replica.world import World
 
@@ -24,14 +24,14 @@ class Node:
     def __init__(self) -> None:
         self.heartbeats = NodeHeartbeats(lambda _: None)
         self.heartbeats.set_peers(NODES)
-        self.patience = Patience(RaftConfig(LEAST, INTERVAL), self.heartbeats)
+        self.adaptive_timeout = AdaptiveTimeout(RaftConfig(LEAST, INTERVAL), self.heartbeats)
         self.now = Tick(5_000)
-        assert self.patience.beats(self.now)
+        assert self.adaptive_timeout.beats(self.now)
 
     def beat(self, *late: int) -> None:
         for one in late:
             self.now = Tick(self.now + INTERVAL + one)
-            assert self.patience.beats(self.now)
+            assert self.adaptive_timeout.beats(self.now)
 
     def hear(self, one: ReplicaId, lateness: int) -> None:
         peer = PeerInfo(one.node, one.store, BootCount(1))
@@ -45,18 +45,18 @@ def test_a_quiet_node_waits_as_long_as_it_is_configured() -> None:
         node.hear(SLOW, 3)
         node.hear(QUICK, 5)
         node.beat(0, 2, 30, 1)
-    assert {node.patience.with_leader(one) for one in (SLOW, QUICK, None)} == {LEAST}
+    assert {node.adaptive_timeout.with_leader(one) for one in (SLOW, QUICK, None)} == {LEAST}
 
 
 def test_who_was_late_once_is_patient_at_once_and_for_some_time() -> None:
     node = Node()
     node.beat(2_000)
-    first = node.patience.with_leader(None)
+    first = node.adaptive_timeout.with_leader(None)
     assert first > 2_000
     node.beat(*[0] * 50)
-    assert LEAST < node.patience.with_leader(None) < first, "five seconds later it is still careful"
+    assert LEAST < node.adaptive_timeout.with_leader(None) < first, "five seconds later it is still careful"
     node.beat(*[0] * 1_000)
-    assert node.patience.with_leader(None) == LEAST
+    assert node.adaptive_timeout.with_leader(None) == LEAST
 
 
 def test_a_late_node_is_waited_for_and_the_others_are_not() -> None:
@@ -64,19 +64,19 @@ def test_a_late_node_is_waited_for_and_the_others_are_not() -> None:
     node.hear(SLOW, 3_000)
     node.hear(QUICK, 0)
     node.beat(0)
-    assert node.patience.with_leader(SLOW) == 3_000 + LEAST // 2
-    assert node.patience.with_leader(QUICK) == LEAST
-    assert node.patience.with_leader(None) == LEAST, "the quick one and this one are a majority"
-    assert node.patience.shortest == LEAST
+    assert node.adaptive_timeout.with_leader(SLOW) == 3_000 + LEAST // 2
+    assert node.adaptive_timeout.with_leader(QUICK) == LEAST
+    assert node.adaptive_timeout.with_leader(None) == LEAST, "the quick one and this one are a majority"
+    assert node.adaptive_timeout.shortest == LEAST
 
 
 def test_nobody_is_waited_for_longer_than_the_ceiling() -> None:
     node = Node()
     node.hear(SLOW, 2**31)
     node.beat(*[10**6] * 10)
-    assert node.patience.with_leader(SLOW) == node.patience.with_leader(None) == CEILING * LEAST
+    assert node.adaptive_timeout.with_leader(SLOW) == node.adaptive_timeout.with_leader(None) == CEILING * LEAST
     node.beat(*[0] * 1_000)
-    assert node.patience.with_leader(None) == LEAST, "a machine that was suspended for long forgets it as soon"
+    assert node.adaptive_timeout.with_leader(None) == LEAST, "a machine that was suspended for long forgets it as soon"
 
 
 def test_a_node_that_is_gone_makes_nobody_patient_with_the_rest() -> None:
@@ -84,29 +84,29 @@ def test_a_node_that_is_gone_makes_nobody_patient_with_the_rest() -> None:
     node.hear(SLOW, 3_000)
     node.hear(QUICK, 9_000)
     node.beat(0)
-    assert node.patience.with_leader(None) == 3_000 + LEAST // 2
+    assert node.adaptive_timeout.with_leader(None) == 3_000 + LEAST // 2
     node.beat(*[0] * (CEILING * LEAST // INTERVAL + 1))
-    assert node.patience.with_leader(None) == LEAST
+    assert node.adaptive_timeout.with_leader(None) == LEAST
 
 
 def test_whose_answers_come_late_is_waited_for_though_every_loop_is_on_time() -> None:
     node = Node()
     node.beat(0)
-    node.patience.asked(SLOW.node, 1, node.now)
-    node.patience.answered(SLOW.node, 1, Tick(node.now + INTERVAL + 2_000))
+    node.adaptive_timeout.asked(SLOW.node, 1, node.now)
+    node.adaptive_timeout.answered(SLOW.node, 1, Tick(node.now + INTERVAL + 2_000))
     node.beat(0)
-    assert node.patience.with_leader(SLOW) > 2_000
-    assert node.patience.with_leader(QUICK) == LEAST
+    assert node.adaptive_timeout.with_leader(SLOW) > 2_000
+    assert node.adaptive_timeout.with_leader(QUICK) == LEAST
 
 
 def test_what_a_broken_link_lost_is_no_late_answer() -> None:
     node = Node()
     node.beat(0)
-    node.patience.asked(SLOW.node, 1, node.now)
-    node.patience.connected(SLOW.node)
-    node.patience.answered(SLOW.node, 2, Tick(node.now + 5_000))
+    node.adaptive_timeout.asked(SLOW.node, 1, node.now)
+    node.adaptive_timeout.connected(SLOW.node)
+    node.adaptive_timeout.answered(SLOW.node, 2, Tick(node.now + 5_000))
     node.beat(0)
-    assert node.patience.with_leader(SLOW) == LEAST
+    assert node.adaptive_timeout.with_leader(SLOW) == LEAST
 
 
 def test_who_reads_more_slowly_than_heartbeats_come_gets_fewer() -> None:
@@ -115,15 +115,15 @@ def test_who_reads_more_slowly_than_heartbeats_come_gets_fewer() -> None:
 
     def beat() -> None:
         node.beat(0)
-        if node.patience.may_beat(SLOW.node, node.now):
+        if node.adaptive_timeout.may_beat(SLOW.node, node.now):
             sent.append((len(sent) + 1, node.now))
-            node.patience.asked(SLOW.node, *sent[-1])
+            node.adaptive_timeout.asked(SLOW.node, *sent[-1])
 
     for _ in range(50):
         beat()
     silent = [later - at for (_, at), (_, later) in pairwise(sent[AHEAD - 1 :])]
     assert set(silent) == {LEAST // 2}, "two in each election timeout, whatever it says"
-    node.patience.answered(SLOW.node, len(sent), node.now)
+    node.adaptive_timeout.answered(SLOW.node, len(sent), node.now)
     before = len(sent)
     for _ in range(AHEAD):
         beat()
@@ -132,13 +132,13 @@ def test_who_reads_more_slowly_than_heartbeats_come_gets_fewer() -> None:
 
 def test_the_start_of_a_process_is_no_lateness() -> None:
     heartbeats = NodeHeartbeats(lambda _: None)
-    assert Patience(RaftConfig(LEAST, INTERVAL), heartbeats).beats(Tick(10**9))
+    assert AdaptiveTimeout(RaftConfig(LEAST, INTERVAL), heartbeats).beats(Tick(10**9))
     assert heartbeats.lateness == 0
 
 
 @pytest.mark.parametrize("late", [200, 1_000, 3_000])
 def test_steady_lateness_is_expected_as_it_is(late: int) -> None:
-    lateness = Lateness(10_000)
+    lateness = LoopLag(10_000)
     for _ in range(2_000):
         lateness.note(late)
     assert late <= lateness.expected < late * 1.1

@@ -28,7 +28,7 @@ class Asked(Queue):
     def call(self, attempt_id: str, wait_ms: int = 0, messages: int = 2) -> asyncio.Task[Received]:
         """Ask, and let the call come to where it waits."""
         request = ReceiveRequest("w", messages, 1 << 20, LEASE_MS, wait_ms, attempt_id)
-        work = ask(self.assembly(self.lead).queues, self.known, lambda group: group.receive(request))
+        work = ask(self.node_core(self.lead).queues, self.known, lambda group: group.receive(request))
         task = self.process(self.lead).loop.create_task(work)
         self.pass_time(0.2)
         return task
@@ -74,7 +74,7 @@ def test_messages_are_acknowledged_in_the_entry_that_leases_the_next_ones(queue:
     acks = SettleRequest([*tokens, late], SettleKind.ACK, 10_000)
     request = ReceiveRequest("w", 2, 1 << 20, LEASE_MS)
     entries = queue.machine.applied_index
-    work = ask(queue.assembly(queue.lead).queues, queue.known, lambda group: group.ack_and_receive(acks, request))
+    work = ask(queue.node_core(queue.lead).queues, queue.known, lambda group: group.ack_and_receive(acks, request))
     task = queue.process(queue.lead).loop.create_task(work)
     queue.until(task.done)
     statuses, received = task.result()
@@ -119,7 +119,7 @@ def test_what_a_cancelled_call_gave_back_is_not_leased_anew_by_who_asks_what_it_
 def test_a_call_that_was_cancelled_gives_nothing_back_that_another_has_taken_over(queue: Asked) -> None:
     queue.produce(queue.lead, b"0")
     request = ReceiveRequest("w", 2, 1 << 20, LEASE_MS, 20_000, "a")
-    loop, queues = queue.process(queue.lead).loop, queue.assembly(queue.lead).queues
+    loop, queues = queue.process(queue.lead).loop, queue.node_core(queue.lead).queues
     first, second = (loop.create_task(ask(queues, queue.known, lambda group: group.receive(request))) for _ in range(2))
     loop.call_soon(lambda: loop.call_soon(first.cancel))
     queue.until(second.done)
@@ -157,7 +157,7 @@ def test_only_so_many_calls_are_remembered_and_not_for_ever(queue: Asked, monkey
     names = (f"call {number}" for number in count())
     queue.call("a", messages=1)
     queue.call("b", messages=1)
-    known = queue.assembly(queue.lead).queues.leader(GROUP).receive_retries
+    known = queue.node_core(queue.lead).queues.leader(GROUP).receive_retries
     for _ in range(2):
         queue.ask(next(names))
     assert len(known) == 3

@@ -34,7 +34,7 @@ def test_what_goes_round_in_a_loop_is_not_in_the_way_of_a_redrive(queue: Queue) 
     lead = queue.lead
     once = SetQueueGroup("orders", "workers", QueueSettings(redrives_max=1))
     queue.do(lead, queue.at(lead).queue_groups.set(once, 10_000))
-    queues = queue.assembly(lead).queues
+    queues = queue.node_core(lead).queues
 
     queue.park([b"loops"])
     assert queue.do(lead, redrive(queues, queue.known, 1)) == RedriveCount(matched=1, redriven=1, looping=0)
@@ -66,7 +66,7 @@ def test_what_is_due_together_happens_at_once_though_not_in_one_entry(
     """Every replica does all of an entry in one step: a million leases that ran out together took them seconds."""
     monkeypatch.setattr(machine, "DUE_MAX", 2)
     records = [types_pb2.Record(value=b"v", expires_at_ms=1)] * 3 + [types_pb2.Record(value=b"v")] * 20
-    lead, queues = queue.lead, queue.assembly(queue.lead).queues
+    lead, queues = queue.lead, queue.node_core(queue.lead).queues
     queue.do(
         lead,
         append(queue.host(lead), GROUP, check_batch(make_batch(records), max_batch_bytes=1 << 20), Acks.ALL, 2, 5_000),
@@ -88,7 +88,7 @@ def test_what_becomes_due_all_the_time_takes_an_entry_now_and_then() -> None:
         records = [types_pb2.Record(value=b"v", deliver_at_ms=now + 2 * number) for number in range(1, 2_000)]
         batch = check_batch(make_batch(records), max_batch_bytes=1 << 20)
         queue.do(lead, append(queue.host(lead), GROUP, batch, Acks.ALL, 2, 5_000))
-        queues = queue.assembly(lead).queues
+        queues = queue.node_core(lead).queues
         queue.do(lead, receive(queues, queue.known))
         group, applied = next(iter(queue.machine.queues.groups.values())), queue.machine.applied_index
         delayed = len(group.delayed)
@@ -107,7 +107,7 @@ def test_the_log_is_trimmed_though_there_is_always_something_new_to_hold(queue: 
 
 def _take(queue: Queue, name: str, most: int) -> int:
     """How many messages a group is given; they are acknowledged."""
-    lead, queues = queue.lead, queue.assembly(queue.lead).queues
+    lead, queues = queue.lead, queue.node_core(queue.lead).queues
     group = next(group for group in queue.image(lead).queue_groups.values() if group.name == name)
     received = queue.do(lead, receive(queues, group, most))
     claims = tokens_of(received)
@@ -191,7 +191,7 @@ def test_what_cannot_be_read_stays_in_the_log_and_is_held_when_it_can(
 
 def _done_with(queue: Queue, offset: int) -> None:
     lead = queue.lead
-    queues = queue.assembly(lead).queues
+    queues = queue.node_core(lead).queues
     assert queue.do(lead, redrive(queues, queue.known, 1, [offset])).redriven == 1
     received = queue.do(lead, receive(queues, queue.known, 1))
     claims = tokens_of(received)
@@ -202,7 +202,7 @@ def _done_with(queue: Queue, offset: int) -> None:
 def test_a_cancelled_record_stays_cancelled_whoever_asks_again(queue: Queue) -> None:
     """Whose answer was lost was once told that it was too late, as if the record had been delivered."""
     lead, far_ms = queue.lead, 4_000_000_000_000
-    queues = queue.assembly(lead).queues
+    queues = queue.node_core(lead).queues
     records = [types_pb2.Record(value=b"later", deliver_at_ms=far_ms), types_pb2.Record(value=b"now")]
     work = append(
         queue.host(lead), GROUP, check_batch(make_batch(records), max_batch_bytes=1 << 20), Acks.ALL, 2, 5_000

@@ -17,7 +17,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.queues.commands import Configure, Enqueue, Grant, Granted, QueueCommand, QueueOp, SettleKind
 from raftmq.core.partition.queues.group import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.machine import Bounds, Queues
-from raftmq.core.partition.queues.records import Held
+from raftmq.core.partition.queues.records import HeldRecords
 from raftmq.core.partition.queues.settings import QueueSettings as Rules
 from raftmq.errors import NotLeader, OffsetOutOfRange, QueuePaused, RaftmqError, UnknownQueueGroup
 from raftmq.node.interfaces import BatchRow
@@ -136,7 +136,7 @@ def test_a_group_begins_at_the_first_record_of_partitions_that_came_after_it(
 def test_a_breaker_that_opens_and_closes_is_a_line_in_the_leaders_log() -> None:
     leader: Any = _Leader(0)
     leader.term, leader.partition = 3, GROUP
-    group = leader.queues.groups[QueueId(7)] = QueueGroup(Rules(breaker_failures=2), 0, Held())
+    group = leader.queues.groups[QueueId(7)] = QueueGroup(Rules(breaker_failures=2), 0, HeldRecords())
     line = QueueGroupLeader(leader, QueueGroupRecord(7, 1, "workers", QueueSettings()))
 
     def said(until: int, opened: int) -> list[str]:
@@ -170,7 +170,7 @@ async def test_who_waits_no_longer_need_not_see_all_of_a_long_log_that_is_for_la
         line.serve()
         await leader.apply()
         assert not waiter.answer.done()
-    monkeypatch.setattr(group_leader, "PATIENCE_S", 0)
+    monkeypatch.setattr(group_leader, "TIMEOUT_S", 0)
     line.serve()
     assert waiter.answer.result() == (NOTHING, b"")
     assert leader.works, "the next introduction has begun already"

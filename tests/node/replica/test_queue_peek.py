@@ -36,7 +36,7 @@ def publish(queue: Queue, *records: types_pb2.Record) -> None:
 
 
 def peek(queue: Queue, place: RecordState, offset: int = 0, most: int = 100) -> tuple[list[Peeked], Offset | None]:
-    queues = queue.assembly(queue.lead).queues
+    queues = queue.node_core(queue.lead).queues
     return queue.do(queue.lead, queue_calls.peek(queues, queue.known, place, offset, most))
 
 
@@ -50,7 +50,7 @@ def test_messages_of_an_idle_queue_are_shown(queue: Queue) -> None:
 
 def test_dead_letters_that_are_to_be_copied_come_with_their_own_records(queue: Queue) -> None:
     queue.park([b"first", b"second"])
-    found, _ = queue.do(queue.lead, queue_calls.unrouted(queue.assembly(queue.lead).queues, queue.known))
+    found, _ = queue.do(queue.lead, queue_calls.unrouted(queue.node_core(queue.lead).queues, queue.known))
     assert [(one.offset, one.record and one.record.value) for one in found] == [(0, b"first"), (1, b"second")]
 
 

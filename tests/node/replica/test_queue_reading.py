@@ -32,18 +32,20 @@ def queue() -> Iterator[Queue]:
     with formed(Queue()) as cluster:
         cluster.form(retention_bytes=0)
         for number in cluster.nodes:
-            cluster.assembly(number).queues._cache.size_max = 8 * MIB
+            cluster.node_core(number).queues._cache.size_max = 8 * MIB
         yield cluster
 
 
 def append(queue: Queue, batch: types_pb2.RecordBatch) -> None:
     checked = check_batch(batch, max_batch_bytes=MIB)
-    queue.do(queue.lead, appends.append(queue.assembly(queue.lead).host, GROUP, checked, Acks.ALL, 2, 5_000))
+    queue.do(
+        queue.lead, appends.append(queue.node_core(queue.lead).local_partitions, GROUP, checked, Acks.ALL, 2, 5_000)
+    )
 
 
 def take(queue: Queue, kind: SettleKind, messages: int) -> list[int]:
     """Settle what is received at once; returns its offsets."""
-    queues = queue.assembly(queue.lead).queues
+    queues = queue.node_core(queue.lead).queues
     request = ReceiveRequest("w", messages, 256 * MIB, 30_000, 5_000)
     received = queue.do(queue.lead, ask(queues, queue.known, lambda group: group.receive(request)))
     claims = tokens_of(received)
@@ -80,7 +82,7 @@ def test_dead_letters_and_peek_never_show_an_empty_record_for_one_that_cannot_be
         taken += take(queue, SettleKind.PARK, 100)
     queue.until(lambda: len(list(queue.machine.queues.groups[QueueId(queue.known.id)].parked.offsets)) == last + 1)
     queue.damage({LARGE + 1})
-    queues = queue.assembly(queue.lead).queues
+    queues = queue.node_core(queue.lead).queues
 
     def letters(offset: int) -> tuple[list[Peeked], Offset | None]:
         return queue.do(queue.lead, unrouted(queues, queue.known, offset))

@@ -12,7 +12,7 @@ import pytest
 
 from raftmq.common.ids import Offset, QueueId
 from raftmq.core.partition.queues import commands
-from raftmq.core.partition.queues.commands import Refusal, Refused, Status
+from raftmq.core.partition.queues.commands import Rejected, RejectReason, Status
 from raftmq.core.partition.queues.group import OPEN_STATES
 from raftmq.errors import (
     DeadlineExceeded,
@@ -48,7 +48,7 @@ class Asked(Queue):
 
     @property
     def queues(self) -> LocalQueues:
-        return self.assembly(self.lead).queues
+        return self.node_core(self.lead).queues
 
     def run_there(self, work: Coroutine[Any, Any, Any]) -> Any:
         return self.do(self.lead, work)
@@ -183,7 +183,7 @@ def test_what_nobody_needs_is_not_held(queue: Asked) -> None:
     for offset in (0, 7):
         leader = queue.run_there(queue.queues.group(GROUP, queue.known))
         answer = queue.run_there(leader.execute(commands.Hold(Offset(offset), b"record"), LIMIT_MS))
-        assert answer == Refused(Refusal.NOT_NEEDED)
+        assert answer == Rejected(RejectReason.NOT_NEEDED)
     assert queue.machine.queues.held.bytes == 0
 
 
@@ -191,7 +191,7 @@ def test_another_node_refuses_everything_and_changes_nothing(queue: Asked) -> No
     mine = queue.take()
     other = queue.others(queue.lead)[0]
     with pytest.raises(NotLeader) as refused:
-        queue.do(other, queue.assembly(other).queues.group(GROUP, queue.known))
+        queue.do(other, queue.node_core(other).queues.group(GROUP, queue.known))
     assert refused.value.outcome is Outcome.NOT_APPLIED
     assert queue.rule(mine) == [Status.OK, Status.OK]
 

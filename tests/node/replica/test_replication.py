@@ -20,7 +20,7 @@ from tests.node.replica.world import World
 def watch(world: World, follower: int) -> tuple[list[tuple[Channel, AppendEntries]], list[AppendReply]]:
     """Appends to a node, and its refusals, from here on."""
     appends: list[tuple[Channel, AppendEntries]] = []
-    refusals: list[AppendReply] = []
+    rejections: list[AppendReply] = []
     send = world.send
 
     def spy(source: NodeId, target: NodeId, channel: Channel, frame: Frame) -> None:
@@ -29,11 +29,11 @@ def watch(world: World, follower: int) -> tuple[list[tuple[Channel, AppendEntrie
             if isinstance(message, AppendEntries) and target == follower:
                 appends.append((channel, message))
             if isinstance(message, AppendReply) and source == follower and message.rejected:
-                refusals.append(message)
+                rejections.append(message)
         send(source, target, channel, frame)
 
     world.send = spy  # type: ignore[method-assign]
-    return appends, refusals
+    return appends, rejections
 
 
 @pytest.mark.parametrize("seed", range(1, 6))
@@ -48,7 +48,7 @@ def test_a_follower_that_catches_up_under_load_refuses_nothing_that_was_overtake
         assert world.run(5_000, lambda: bool(answers[-1]))
     assert world.group(leader).tail.first_index > 5, "the log must not be in memory as a whole"
     level = world.group(leader).node.last_index
-    appends, refusals = watch(world, follower)
+    appends, rejections = watch(world, follower)
     world.restart(follower)
     for _ in range(200):
         world.produce(leader, b"y" * 100, acks=Acks.QUORUM)
@@ -56,7 +56,7 @@ def test_a_follower_that_catches_up_under_load_refuses_nothing_that_was_overtake
     assert world.run(20_000, world.equal), world.describe()
     assert {channel for channel, _ in appends} == {Channel.RAFT, Channel.BULK}
     # The first probes go by the end of the log as it was; what is sent after them fits.
-    assert [refusal for refusal in refusals if refusal.prev_index > level + 3] == []
+    assert [error for error in rejections if error.prev_index > level + 3] == []
     world.run(2_000)
     appends.clear()
     world.produce(leader, b"z", acks=Acks.QUORUM)

@@ -71,17 +71,17 @@ def test_nobody_looks_at_groups_that_have_nothing_to_do(world: World, monkeypatc
 def test_a_replica_that_is_away_and_behind_costs_no_more_than_a_probe_per_timeout(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    away = rested(world)
-    world.crash(away)
+    down = rested(world)
+    world.crash(down)
     leader = world.elect()
     world.run(LONG)
     assert world.leaders() == [leader]
-    assert not world.leadership(leader).in_sync.members(world.time.tick()).count(world.nodes[NodeId(away)].replica)
+    assert not world.leadership(leader).in_sync.members(world.time.tick()).count(world.nodes[NodeId(down)].replica)
     looks = counted(monkeypatch)
     world.run(20 * TIMEOUT)
     assert looks["tick"] <= 50, "for the probe, and for the other follower"
     assert looks["round"] <= 25
-    world.restart(away)
+    world.restart(down)
     assert world.run(5_000, world.equal), "it is probed at once when it is back"
 
 

@@ -56,9 +56,9 @@ def test_offsets_count_records_and_the_chain_goes_on() -> None:
 
 def test_an_entry_of_a_leader_must_continue_this_log() -> None:
     end = LogEnd(Anchor(), None)
-    stranger = sealed(previous_chain=b"elsewher", kind=EntryKind.NOOP, count=0)
+    outsider = sealed(previous_chain=b"elsewher", kind=EntryKind.NOOP, count=0)
     with pytest.raises(CorruptEntry, match="does not continue"):
-        end.seal(entry(1, EntryKind.NOOP, stranger))
+        end.seal(entry(1, EntryKind.NOOP, outsider))
 
 
 def test_truncation_goes_back_to_what_is_left() -> None:

@@ -30,10 +30,10 @@ def sender(world: World, number: int, bytes_per_s: int = FAST) -> SnapshotSender
 @pytest.fixture
 def behind() -> tuple[World, int, int]:
     """A world, its leader, and a node that is up again, behind every log and cut off: only tests give it anything."""
-    world, leader, away = left_behind()
-    world.cut_off(away)
-    world.restart(away)
-    return world, leader, away
+    world, leader, down = left_behind()
+    world.cut_off(down)
+    world.restart(down)
+    return world, leader, down
 
 
 async def until(world: World, done: Callable[[], bool]) -> None:
@@ -47,10 +47,10 @@ async def until(world: World, done: Callable[[], bool]) -> None:
 
 
 async def received(
-    world: World, away: int, leader: int, fetch: Callable[..., AsyncGenerator[SnapshotPart, None]]
+    world: World, down: int, leader: int, fetch: Callable[..., AsyncGenerator[SnapshotPart, None]]
 ) -> SnapshotReceiver:
     """One order, carried out to its end."""
-    replicas = world.nodes[NodeId(away)].replicas
+    replicas = world.nodes[NodeId(down)].replicas
     receiver = SnapshotReceiver(replicas, fetch)
     replicas.installer._fetching.add(GROUP)
     receiver.ordered(SnapshotFetch(GROUP, NodeId(leader), LogIndex(0)))
@@ -59,16 +59,16 @@ async def received(
 
 
 async def test_what_one_side_sends_the_other_one_installs(behind: tuple[World, int, int]) -> None:
-    world, leader, away = behind
+    world, leader, down = behind
     source = sender(world, leader)
 
     async def fetch(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
         async for part in source.send(group, first):
             yield part
 
-    await received(world, away, leader, fetch)
+    await received(world, down, leader, fetch)
     world.run(50)
-    assert world.group(away).machine.applied_index == world.group(leader).machine.applied_index
+    assert world.group(down).machine.applied_index == world.group(leader).machine.applied_index
     world.heal()
     comes_back(world)
 
@@ -77,7 +77,7 @@ async def test_what_one_side_sends_the_other_one_installs(behind: tuple[World, i
 async def test_a_source_that_breaks_off_is_let_go_and_the_next_one_goes_on(
     behind: tuple[World, int, int], error: Exception
 ) -> None:
-    world, leader, away = behind
+    world, leader, down = behind
     source = sender(world, leader)
 
     async def breaks(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
@@ -88,10 +88,10 @@ async def test_a_source_that_breaks_off_is_let_go_and_the_next_one_goes_on(
             if taken == 6:
                 raise error
 
-    await received(world, away, leader, breaks)
-    assert len(generations(world, away)) == 2, "the old replica, and half of the new one"
-    group = world.group(away)
-    known = world.nodes[NodeId(away)].replicas.installer._snapshots[GROUP]
+    await received(world, down, leader, breaks)
+    assert len(generations(world, down)) == 2, "the old replica, and half of the new one"
+    group = world.group(down)
+    known = world.nodes[NodeId(down)].replicas.installer._snapshots[GROUP]
     stopped_at = known.next_index
     assert not group.is_out_of_service
     world.heal()
@@ -100,23 +100,23 @@ async def test_a_source_that_breaks_off_is_let_go_and_the_next_one_goes_on(
 
 
 async def test_a_stream_that_ends_early_is_no_snapshot(behind: tuple[World, int, int]) -> None:
-    world, leader, away = behind
+    world, leader, down = behind
 
     async def short(_node: NodeId, group: GroupId, first: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
         parts = [part async for part in sender(world, leader).send(group, first)]
         for part in parts[:-1]:
             yield part
 
-    before = world.group(away).machine.applied_index
-    await received(world, away, leader, short)
+    before = world.group(down).machine.applied_index
+    await received(world, down, leader, short)
     world.run(100)
-    assert world.group(away).machine.applied_index == before
+    assert world.group(down).machine.applied_index == before
 
 
 async def test_a_receiver_whose_disk_hangs_lets_its_source_go(
     behind: tuple[World, int, int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    world, leader, away = behind
+    world, leader, down = behind
     monkeypatch.setattr(transfer, "WRITTEN_TIMEOUT_S", 0.0)
     source = sender(world, leader)
 
@@ -128,22 +128,22 @@ async def test_a_receiver_whose_disk_hangs_lets_its_source_go(
         finally:
             await parts.aclose()
 
-    await received(world, away, leader, fetch)
+    await received(world, down, leader, fetch)
     assert source._sending.total() == 0
-    assert world.group(away).row.installing is not None
+    assert world.group(down).row.installing is not None
 
 
 async def test_no_more_than_so_many_are_sent_at_once(behind: tuple[World, int, int]) -> None:
     world, leader, _ = behind
     source = sender(world, leader)
-    under_way = [source.send(GROUP, LogIndex(0)) for _ in range(AT_ONCE)]
-    for parts in under_way:
+    in_flight = [source.send(GROUP, LogIndex(0)) for _ in range(AT_ONCE)]
+    for parts in in_flight:
         await anext(parts)
     with pytest.raises(Overloaded):
         await anext(source.send(GROUP, LogIndex(0)))
-    await under_way[0].aclose()
+    await in_flight[0].aclose()
     assert await anext(source.send(GROUP, LogIndex(0))) is not None
-    for parts in under_way:
+    for parts in in_flight:
         await parts.aclose()
 
 
@@ -189,7 +189,7 @@ async def test_a_log_that_is_trimmed_under_the_sender_is_unavailable_and_a_damag
 async def test_a_sender_that_meets_damage_starts_over_and_another_one_serves(
     behind: tuple[World, int, int], at: str
 ) -> None:
-    world, leader, away = behind
+    world, leader, down = behind
     group, store = world.group(leader), world.nodes[NodeId(leader)].store
     old, applied = group.generation, group.machine.applied_index
     group.trim_tail(0)
@@ -208,7 +208,7 @@ async def test_a_sender_that_meets_damage_starts_over_and_another_one_serves(
     assert world.group(leader).generation != old, "it does not go on with what it cannot read"
     world.heal()
     comes_back(world)
-    assert not world.group(away).row.suspect
+    assert not world.group(down).row.suspect
 
 
 async def test_a_sender_that_gets_a_snapshot_itself_is_not_taken_for_damaged() -> None:

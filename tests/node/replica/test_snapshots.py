@@ -27,23 +27,23 @@ from tests.support.replica.trimming import BATCH, TRIM_INTERVAL, WAITED_FOR, fil
 
 
 def test_a_replica_away_for_longer_than_retention_comes_back_by_snapshot() -> None:
-    world, leader, away = left_behind()
-    world.restart(away)
+    world, leader, down = left_behind()
+    world.restart(down)
     comes_back(world)
     assert [order.from_index for order in world.fetches] == [0]
-    assert world.group(away).row.raft_start == world.group(leader).row.raft_start
-    assert world.group(away).machine.log_start_offset == world.group(leader).machine.log_start_offset
-    start = world.group(away).row.raft_start
-    assert world.group(away).node.term_at(start) == world.group(leader).node.term_at(start) is not None, (
+    assert world.group(down).row.raft_start == world.group(leader).row.raft_start
+    assert world.group(down).machine.log_start_offset == world.group(leader).machine.log_start_offset
+    start = world.group(down).row.raft_start
+    assert world.group(down).node.term_at(start) == world.group(leader).node.term_at(start) is not None, (
         "can be sent on"
     )
 
 
 def test_a_full_disk_takes_no_snapshot_until_there_is_room() -> None:
     """It would be filled by the whole log, and its process end."""
-    world, _, away = left_behind()
-    world.restart(away)
-    heartbeats = world.nodes[NodeId(away)].replicas.heartbeats
+    world, _, down = left_behind()
+    world.restart(down)
+    heartbeats = world.nodes[NodeId(down)].replicas.heartbeats
     heartbeats.set_disk(DiskLevel.FULL)
     world.run(10_000)
     assert not world.fetches
@@ -62,15 +62,15 @@ def test_a_full_disk_takes_no_snapshot_until_there_is_room() -> None:
 
 def test_between_two_generations_a_replica_takes_no_messages() -> None:
     """What they would want written belongs to neither."""
-    world, leader, away = left_behind()
-    world.cut = {(NodeId(a), NodeId(away)) for a in (1, 2, 3)}
-    world.restart(away)
-    give(world, away, parts_for(world, leader)[:-1])
-    world.nodes[NodeId(away)].replicas.installer.take(GROUP, parts_for(world, leader)[-1], lambda: None)
-    group = world.group(away)
+    world, leader, down = left_behind()
+    world.cut = {(NodeId(a), NodeId(down)) for a in (1, 2, 3)}
+    world.restart(down)
+    give(world, down, parts_for(world, leader)[:-1])
+    world.nodes[NodeId(down)].replicas.installer.take(GROUP, parts_for(world, leader)[-1], lambda: None)
+    group = world.group(down)
     assert world.run(100, lambda: group.is_out_of_service)
     before = group.node.status()
-    me, other = world.nodes[NodeId(away)].replica, world.nodes[NodeId(leader)].replica
+    me, other = world.nodes[NodeId(down)].replica, world.nodes[NodeId(leader)].replica
     term = Term(before.term + 9)
     group.step(RequestVote(other, me, term, LogIndex(10**6), Term(before.term + 8), transfer=True), world.time.tick())
     group.tick(Tick(world.time.now + 10**6))
@@ -128,26 +128,26 @@ def test_a_generation_that_was_being_filled_is_not_used_again() -> None:
 
 
 def test_it_is_in_sync_afterwards_and_can_lead() -> None:
-    world, leader, away = left_behind()
-    world.restart(away)
+    world, leader, down = left_behind()
+    world.restart(down)
     comes_back(world)
     world.run(3_000)
     answers = world.produce(leader, b"x")
     assert world.run(3_000, lambda: bool(answers))
     assert isinstance(answers[0], Ack)
     assert answers[0].replicas == (1, 2, 3)
-    world.group(leader).node.transfer_leadership(world.nodes[NodeId(away)].replica, world.time.tick())
+    world.group(leader).node.transfer_leadership(world.nodes[NodeId(down)].replica, world.time.tick())
     world.nodes[NodeId(leader)].replicas.touch(GROUP)
-    assert world.run(5_000, lambda: world.leaders() == [away])
+    assert world.run(5_000, lambda: world.leaders() == [down])
     world.elect()
-    fill(world, away, 3)
+    fill(world, down, 3)
     comes_back(world)
 
 
 def test_it_comes_back_under_load() -> None:
-    world, leader, away = left_behind()
+    world, leader, down = left_behind()
     world.part_bytes = 1
-    world.restart(away)
+    world.restart(down)
     for _ in range(80):  # for longer than it takes until the order is repeated
         fill(world, leader, 2)
     assert world.fetches
@@ -157,36 +157,36 @@ def test_it_comes_back_under_load() -> None:
 def test_what_producers_have_sent_is_known_afterwards() -> None:
     world = World().create_group()
     leader = world.elect()
-    away = next(n for n in (1, 2, 3) if n != leader)
-    world.crash(away)
+    down = next(n for n in (1, 2, 3) if n != leader)
+    world.crash(down)
     world.retain(Retention(size_bytes=5 * BATCH))
     sent = world.produce(leader, b"a", b"b", producer=(9, 0, 0), acks=Acks.QUORUM)
     assert world.run(3_000, lambda: bool(sent))
     world.run(WAITED_FOR)
     fill(world, leader, 40)
     world.run(2 * TRIM_INTERVAL)
-    world.restart(away)
+    world.restart(down)
     comes_back(world)
     assert world.fetches
     world.run(3_000)
-    world.group(leader).node.transfer_leadership(world.nodes[NodeId(away)].replica, world.time.tick())
+    world.group(leader).node.transfer_leadership(world.nodes[NodeId(down)].replica, world.time.tick())
     world.nodes[NodeId(leader)].replicas.touch(GROUP)
-    assert world.run(5_000, lambda: world.leaders() == [away])
+    assert world.run(5_000, lambda: world.leaders() == [down])
     world.elect()
-    again = world.produce(away, b"a", b"b", producer=(9, 0, 0), acks=Acks.QUORUM)
+    again = world.produce(down, b"a", b"b", producer=(9, 0, 0), acks=Acks.QUORUM)
     assert world.run(3_000, lambda: bool(again))
     assert isinstance(again[0], Ack)
     assert (again[0].duplicate, again[0].base_offset) == (True, 0)
 
 
 def test_a_fetch_that_is_cut_goes_on_where_it_stopped() -> None:
-    world, _leader, away = left_behind()
+    world, _leader, down = left_behind()
     world.part_bytes = 1
-    world.restart(away)
+    world.restart(down)
     for _ in range(3):
         taken = world.parts_taken
         assert world.run(10_000, lambda taken=taken: world.parts_taken >= taken + 4)  # type: ignore[misc]
-        world.cut_off(away)
+        world.cut_off(down)
         world.run(500)
         world.heal()
     comes_back(world)
@@ -196,19 +196,19 @@ def test_a_fetch_that_is_cut_goes_on_where_it_stopped() -> None:
 
 
 def test_a_fetch_that_stopped_before_entries_that_are_gone_since_starts_over() -> None:
-    world, leader, away = left_behind()
+    world, leader, down = left_behind()
     world.part_bytes = 1
-    world.restart(away)
+    world.restart(down)
     assert world.run(10_000, lambda: world.parts_taken >= 5)
-    world.cut_off(away)
-    half = world.group(away).row.installing
+    world.cut_off(down)
+    half = world.group(down).row.installing
     assert half is not None
     world.run(WAITED_FOR)
     fill(world, leader, 60)
     world.run(2 * TRIM_INTERVAL)
     world.heal()
     comes_back(world)
-    assert world.group(away).generation > half
+    assert world.group(down).generation > half
 
 
 def test_an_order_that_is_lost_is_repeated_by_a_leader_that_waits_for_nobody_else() -> None:
@@ -241,15 +241,15 @@ def _is_fetching(world: World, member: ReplicaId) -> bool:
 
 
 def test_two_snapshots_in_a_row() -> None:
-    world, leader, away = left_behind()
+    world, leader, down = left_behind()
     for _ in range(2):
-        world.restart(away)
+        world.restart(down)
         comes_back(world)
-        world.crash(away)
+        world.crash(down)
         world.run(WAITED_FOR)
         fill(world, leader, 60)
         world.run(2 * TRIM_INTERVAL)
-    world.restart(away)
+    world.restart(down)
     comes_back(world)
     assert len([order for order in world.fetches if order.from_index == 0]) >= 3
 
@@ -257,39 +257,39 @@ def test_two_snapshots_in_a_row() -> None:
 @pytest.mark.parametrize("parts", [1, 2, 8, 20])
 @pytest.mark.parametrize("keep_unsynced", [False, True])
 def test_a_receiver_that_dies_in_the_middle_begins_anew(parts: int, keep_unsynced: bool) -> None:
-    world, _leader, away = left_behind()
+    world, _leader, down = left_behind()
     world.part_bytes = 1
-    world.restart(away)
-    before = world.group(away).end_chain
+    world.restart(down)
+    before = world.group(down).end_chain
     assert world.run(10_000, lambda: world.parts_taken >= parts)
-    half = world.group(away).row.installing
+    half = world.group(down).row.installing
     assert half is not None
-    world.crash(away, keep_unsynced=keep_unsynced)
-    world.restart(away)
+    world.crash(down, keep_unsynced=keep_unsynced)
+    world.restart(down)
     world.run(10)
-    assert half not in generations(world, away), "nothing is left of it, though the next one may have begun"
-    assert world.group(away).end_chain == before
+    assert half not in generations(world, down), "nothing is left of it, though the next one may have begun"
+    assert world.group(down).end_chain == before
     comes_back(world)
 
 
 @pytest.mark.parametrize("delay", range(0, 60, 3))
 def test_a_receiver_that_dies_around_the_switch_is_the_old_replica_or_the_new_one(delay: int) -> None:
-    world, leader, away = left_behind(seed=delay)
-    world.restart(away)
-    old = world.group(away).machine.applied_index
-    assert world.run(10_000, lambda: world.group(away).row.installing is not None)
+    world, leader, down = left_behind(seed=delay)
+    world.restart(down)
+    old = world.group(down).machine.applied_index
+    assert world.run(10_000, lambda: world.group(down).row.installing is not None)
     world.run(delay)
-    world.crash(away, keep_unsynced=bool(delay % 2))
-    world.restart(away)
-    applied = world.group(away).machine.applied_index
+    world.crash(down, keep_unsynced=bool(delay % 2))
+    world.restart(down)
+    applied = world.group(down).machine.applied_index
     assert applied == old or applied >= world.group(leader).row.raft_start
     comes_back(world)
 
 
 def test_a_source_that_dies_is_replaced_by_the_next_leader() -> None:
-    world, leader, away = left_behind()
+    world, leader, down = left_behind()
     world.part_bytes = 1
-    world.restart(away)
+    world.restart(down)
     assert world.run(10_000, lambda: world.parts_taken >= 6)
     world.crash(leader)
     world.run(10_000)
@@ -302,13 +302,13 @@ def test_a_source_that_dies_is_replaced_by_the_next_leader() -> None:
 
 def test_entries_are_kept_for_a_replica_that_is_fetching() -> None:
     """What is appended meanwhile must still be there when the snapshot is installed, or it would never end."""
-    world, leader, away = left_behind()
+    world, leader, down = left_behind()
     world.part_bytes = 1
-    world.restart(away)
+    world.restart(down)
     assert world.run(10_000, lambda: world.parts_taken >= 2)
     start = world.group(leader).row.raft_start
     first = world.fetches[0]
-    while world.group(away).row.installing is not None:
+    while world.group(down).row.installing is not None:
         fill(world, leader, 1)
         assert world.group(leader).row.raft_start == start
     comes_back(world)
@@ -359,26 +359,26 @@ def test_an_install_enters_the_term_of_its_snapshot(as_leader: bool) -> None:
     fill(world, old, 3)
     world.run(1_000)
     new, third = (n for n in (1, 2, 3) if n != old)
-    away = old if as_leader else third
+    down = old if as_leader else third
     if not as_leader:
-        world.cut_off(away)
+        world.cut_off(down)
     world.group(old).node.transfer_leadership(world.nodes[NodeId(new)].replica, world.time.tick())
     world.nodes[NodeId(old)].replicas.touch(GROUP)
     assert world.run(900, lambda: world.group(new).node.role is Role.CANDIDATE)
-    world.cut_off(away)
+    world.cut_off(down)
     assert world.run(900, lambda: world.group(new).can_serve())
     fill(world, new, 3)
     term = world.group(new).node.term
-    group = world.group(away)
+    group = world.group(down)
     assert group.is_leader == as_leader
     assert group.node.term < term
-    give(world, away, parts_for(world, new))
+    give(world, down, parts_for(world, new))
     assert not group.is_leader
     assert group.node.term == group.row.hard_state.term == term
-    world.crash(away)
-    world.restart(away)
-    assert world.group(away).node.term == term
-    assert world.group(away).machine.next_offset == 6
+    world.crash(down)
+    world.restart(down)
+    assert world.group(down).node.term == term
+    assert world.group(down).machine.next_offset == 6
     world.heal()
     comes_back(world)
 
@@ -431,9 +431,9 @@ def test_a_replica_that_is_made_anew_knows_nothing_of_the_switch_before() -> Non
 
 
 def test_what_is_not_what_it_should_be_is_refused_and_nothing_of_it_is_kept() -> None:
-    world, leader, away = left_behind()
-    world.cut = {(NodeId(a), NodeId(away)) for a in (1, 2, 3)}
-    world.restart(away)
+    world, leader, down = left_behind()
+    world.cut = {(NodeId(a), NodeId(down)) for a in (1, 2, 3)}
+    world.restart(down)
     good = parts_for(world, leader)
     head = good[0]
     assert isinstance(head, SnapshotHead)
@@ -450,29 +450,29 @@ def test_what_is_not_what_it_should_be_is_refused_and_nothing_of_it_is_kept() ->
         [*good[:-2], good[-1]],
         [*good[:-3], *good[-2:]],
     ]
-    before = world.group(away).node.status()
+    before = world.group(down).node.status()
     for parts in wrong:
         with pytest.raises(CorruptEntry):
-            give(world, away, parts)
+            give(world, down, parts)
         world.run(10)
-        assert generations(world, away) == {world.group(away).generation}
-        assert world.group(away).row.installing is None
-    assert world.group(away).node.status().applied_index == before.applied_index
-    give(world, away, good)
-    assert world.group(away).machine.applied_index == head.meta.index
+        assert generations(world, down) == {world.group(down).generation}
+        assert world.group(down).row.installing is None
+    assert world.group(down).node.status().applied_index == before.applied_index
+    give(world, down, good)
+    assert world.group(down).machine.applied_index == head.meta.index
     world.heal()
     comes_back(world)
 
 
 def test_a_replica_that_is_dropped_while_it_fetches_leaves_nothing() -> None:
-    world, _leader, away = left_behind()
+    world, _leader, down = left_behind()
     world.part_bytes = 1
-    world.restart(away)
+    world.restart(down)
     assert world.run(10_000, lambda: world.parts_taken >= 5)
-    world.nodes[NodeId(away)].replicas.drop(GROUP)
+    world.nodes[NodeId(down)].replicas.drop(GROUP)
     world.run(200)
-    assert generations(world, away) == set()
-    assert world.nodes[NodeId(away)].store.replicas() == []
+    assert generations(world, down) == set()
+    assert world.nodes[NodeId(down)].store.replicas() == []
 
 
 @pytest.mark.parametrize("seed", range(20))

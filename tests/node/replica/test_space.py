@@ -161,7 +161,7 @@ def partition() -> Iterator[Partition]:
 
 def set_disk(partition: Partition, level: DiskLevel, *numbers: int) -> None:
     for number in numbers:
-        partition.assembly(number).replicas.heartbeats.disk = level
+        partition.node_core(number).replicas.heartbeats.disk = level
 
 
 def test_a_leader_without_room_refuses_and_changes_nothing(partition: Partition) -> None:
@@ -182,13 +182,13 @@ def test_leadership_goes_to_where_there_is_room_and_stays_there(partition: Parti
     set_disk(partition, LOW, before)
     partition.until(lambda: partition.lead != before)
     after = partition.lead
-    partition.until(lambda: len(partition.assembly(after).host.in_sync(GROUP)) == 2)
+    partition.until(lambda: len(partition.node_core(after).local_partitions.in_sync(GROUP)) == 2)
     assert partition.produce(after, b"a").base_offset == 0
-    partition.until(lambda: before not in partition.assembly(after).host.in_sync(GROUP))
+    partition.until(lambda: before not in partition.node_core(after).local_partitions.in_sync(GROUP))
     partition.pass_time(60)
     assert partition.lead == after, "nothing is given back to a low disk"
     set_disk(partition, AMPLE, before)
-    partition.until(lambda: before in partition.assembly(after).host.in_sync(GROUP))
+    partition.until(lambda: before in partition.node_core(after).local_partitions.in_sync(GROUP))
 
 
 def test_leadership_leaves_a_disk_that_hangs(partition: Partition) -> None:
@@ -198,20 +198,20 @@ def test_leadership_leaves_a_disk_that_hangs(partition: Partition) -> None:
     waiting = partition.begin(before, b"a", acks=Acks.ALL)
     partition.until(lambda: partition.lead != before)
     assert waiting.done()
-    partition.until(lambda: before not in partition.assembly(partition.lead).host.in_sync(GROUP))
+    partition.until(lambda: before not in partition.node_core(partition.lead).local_partitions.in_sync(GROUP))
     assert partition.produce(partition.lead, b"b").base_offset == 1
     partition.nodes[before].speed.hung = False
-    partition.until(lambda: before in partition.assembly(partition.lead).host.in_sync(GROUP))
+    partition.until(lambda: before in partition.node_core(partition.lead).local_partitions.in_sync(GROUP))
 
 
 def test_a_majority_without_room_stops_the_partition_before_any_disk_is_full(partition: Partition) -> None:
     lead = partition.lead
     set_disk(partition, LOW, *partition.others(lead))
-    partition.until(lambda: partition.assembly(lead).host.in_sync(GROUP) == (lead,))
+    partition.until(lambda: partition.node_core(lead).local_partitions.in_sync(GROUP) == (lead,))
     with pytest.raises(NotEnoughReplicas):
         partition.produce(lead, b"a")
     set_disk(partition, AMPLE, partition.others(lead)[0])
-    partition.until(lambda: len(partition.assembly(lead).host.in_sync(GROUP)) == 2)
+    partition.until(lambda: len(partition.node_core(lead).local_partitions.in_sync(GROUP)) == 2)
     assert partition.produce(lead, b"a").base_offset == 0
 
 
@@ -219,7 +219,7 @@ def test_topics_are_deleted_and_made_with_all_disks_full(partition: Partition) -
     set_disk(partition, FULL, *partition.nodes)
     partition.pass_time(2)
     partition.delete_topic()
-    partition.until(lambda: all(partition.assembly(n).replicas.group(GROUP) is None for n in partition.nodes))
+    partition.until(lambda: all(partition.node_core(n).replicas.group(GROUP) is None for n in partition.nodes))
     partition.create_topic("others")
 
 

@@ -52,7 +52,7 @@ class Leased(Queue):
     def lease_lasts_s(self, disturb: Callable[[Leased], None], every_s: int) -> float:
         """Lease the message, and return after how many seconds the lease expires."""
         began = self.agenda.now
-        self.do(self.lead, receive(self.assembly(self.lead).queues, self.known, lease_ms=1000 * LEASE_S))
+        self.do(self.lead, receive(self.node_core(self.lead).queues, self.known, lease_ms=1000 * LEASE_S))
         for second in range(1, 4 * LEASE_S):
             self.pass_time(1)
             if not any(group.leases.outstanding for group in self.machine.queues.groups.values()):
@@ -118,7 +118,7 @@ def test_a_transaction_times_out_although_its_coordinator_keeps_moving() -> None
         for _ in range(3):
             cluster.pass_time(3)
             at, leader = cluster.coordinator("slow")
-            cluster.assembly(leader).host.transfer(at, None)
+            cluster.node_core(leader).local_partitions.transfer(at, None)
         assert cluster.read() == []
         cluster.pass_time(2)
         assert cluster.read() == ["last"]

@@ -81,14 +81,14 @@ def test_entries_wait_for_a_follower_that_is_away_although_nobody_may_read_them(
     leader = world.elect()
     fill(world, leader, 5)
     world.run(1_000)
-    away = next(n for n in (1, 2, 3) if n != leader)
-    world.crash(away)
+    down = next(n for n in (1, 2, 3) if n != leader)
+    world.crash(down)
     world.retain(Retention(size_bytes=5 * BATCH))
     fill(world, leader, 30)
     world.run(2 * TRIM_INTERVAL)
     assert {start for start, _ in starts(world)} == {30}
     assert all(raft_start <= 7 for _, raft_start in starts(world)), "it has entries up to 6"
-    world.restart(away)
+    world.restart(down)
     assert world.run(20_000, world.equal), world.describe()
     fill(world, leader, 5)
     assert world.run(3 * TRIM_INTERVAL, lambda: len(starts(world)) == 1 and max(starts(world))[1] > 30), starts(world)

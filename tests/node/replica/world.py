@@ -14,7 +14,15 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.batch import check_batch, make_batch, plain_records
 from raftmq.errors import RaftmqError
-from raftmq.node.interfaces import Channel, Frame, PeerInfo, SnapshotBase, SnapshotEntries, SnapshotPart, StorageError
+from raftmq.node.interfaces import (
+    Channel,
+    Frame,
+    PeerInfo,
+    SnapshotEntries,
+    SnapshotPart,
+    SnapshotSegment,
+    StorageError,
+)
 from raftmq.node.replica.compaction.policy import Compaction
 from raftmq.node.replica.compaction.segment import Slice, make_slice, read_part
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits
@@ -91,9 +99,9 @@ class Events(ReplicaEvents):
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
         self._world.fetch(self._node, order)
 
-    def group_progressed(self, group: Replica) -> None:
-        if group.folding.is_due(group):
-            self._world.fold(self._node, group)
+    def group_progressed(self, replica: Replica) -> None:
+        if replica.compaction_state.is_due(replica):
+            self._world.fold(self._node, replica)
 
 
 class World:
@@ -246,25 +254,25 @@ class World:
             node.store.sync()
         node.replicas.persisted(made)
 
-    def fold(self, node: Node, group: Replica) -> None:
-        """What ``folding.Folder`` does: one slice, which others may overtake."""
+    def fold(self, node: Node, replica: Replica) -> None:
+        """What ``compaction_state.Folder`` does: one slice, which others may overtake."""
 
         def begin() -> None:
-            order = group.folding.order(group)
+            order = replica.compaction_state.order(replica)
             if order is None:
                 return
             try:
                 made = make_slice(node.store, order)
             except StorageError:
-                if group.folding.is_current(order):
+                if replica.compaction_state.is_current(order):
                     raise
                 return
             self._at(self.rng.randint(0, 5), node, lambda: end(made))
 
         def end(made: Slice) -> None:
             self.slices += 1
-            if group.folding.offer(made):
-                node.replicas.touch(group.id)
+            if replica.compaction_state.offer(made):
+                node.replicas.touch(replica.id)
 
         self._at(self.rng.randint(0, self.fold_delay), node, begin)
 
@@ -302,17 +310,17 @@ class World:
         cut = None if group is None else capture_snapshot(group, order.from_index)
         if group is None or cut is None:
             return
-        with group.folding.held():
+        with group.compaction_state.held():
             yield from self._parts_of(source, cut)
 
     def _parts_of(self, source: Node, cut: OutgoingSnapshot) -> Iterator[SnapshotPart]:
         yield cut.head
         offset = Offset(0)
-        while cut.has_base and (
+        while cut.has_segment and (
             records := read_part(source.store, cut.generation, offset, self.part_bytes)
         ):  # fmt: skip
             offset = Offset(records[-1][0] + 1)
-            yield SnapshotBase(records)
+            yield SnapshotSegment(records)
         index = cut.head.first_index
         while index <= cut.head.meta.index:
             try:

@@ -143,10 +143,10 @@ class StoreConformance:
 
     def test_a_broken_chain_is_detected(self, store: Store) -> None:
         log = mixed_log(4)
-        stranger = mixed_log(3)
-        stranger.noop(term=9)
-        stranger.noop(term=9)
-        store.write([put(log.entries), put([stranger.entries[4]])])
+        outsider = mixed_log(3)
+        outsider.noop(term=9)
+        outsider.noop(term=9)
+        store.write([put(log.entries), put([outsider.entries[4]])])
         with pytest.raises(StorageError, match="chain of hashes breaks at entry 5"):
             list(store.scan_headers(GENERATION, LogIndex(1)))
         with pytest.raises(StorageError, match="chain of hashes breaks at entry 5"):

@@ -10,9 +10,9 @@ import pytest
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.types import HardState
-from raftmq.core.records.base import KEY, RECORD, ROW, BaseRow, deletion_key, record_key
+from raftmq.core.records.base import KEY, RECORD, ROW, SegmentRow, deletion_key, record_key
 from raftmq.node.interfaces import PutHeld, PutReplica, ReplicaRow
-from raftmq.node.replica.compaction.segment import FoldOrder, make_slice
+from raftmq.node.replica.compaction.segment import CompactionStep, make_slice
 from raftmq.node.replica.rows import trimmed_row
 from raftmq.node.storage.rocks import RocksStore
 from raftmq.node.storage.verify import Severity, verify
@@ -31,7 +31,7 @@ def disk(tmp_path: Path) -> Path:
     machine.next_offset = Offset(log.next_offset)
     row = ReplicaRow(GROUP, GENERATION, HardState(log.entries[-1].term), ((LogIndex(0), MEMBERS),))
     store.write([PutReplica(row), put(log.entries)])
-    order = FoldOrder(GENERATION, BaseRow(), LogIndex(1), LogIndex(31), Offset(1 << 40), tuple(log.aborted))
+    order = CompactionStep(GENERATION, SegmentRow(), LogIndex(1), LogIndex(31), Offset(1 << 40), tuple(log.aborted))
     made = make_slice(store, order)
     assert made.last is not None
     assert made.last.index == 30
@@ -67,7 +67,7 @@ def test_each_kind_of_damage_is_told(disk: Path) -> None:
         "is a deletion": [(deletion_key(offset), b"x") for offset in range(100)],
         "without its own": [(ROW, None)],
         "cannot be read": [(ROW, b"\xff")],
-        "the log begins at": [(ROW, BaseRow().encode())],
+        "the log begins at": [(ROW, SegmentRow().encode())],
     }
     for words, changes in cases.items():
         store = RocksStore(disk, node=NODE)

@@ -28,7 +28,7 @@ OPTIONS = (
     ("grpc.enable_http_proxy", 0),
     ("grpc.so_reuseport", 0),
 )
-REFUSAL = OffsetOutOfRange("100 % too far: häkeln", field="offset", outcome=Outcome.APPLIED, metadata={"next": "4"})
+REJECTION = OffsetOutOfRange("100 % too far: häkeln", field="offset", outcome=Outcome.APPLIED, metadata={"next": "4"})
 
 
 class LibraryServer:
@@ -67,8 +67,8 @@ class LibraryServer:
     async def _forward(self, message, context):
         asked = peer_pb2.ForwardRequest.FromString(message).request
         if asked == b"refuse":
-            refusal = grpc_status.encode(REFUSAL)
-            await context.abort(grpc.StatusCode[refusal.code], refusal.message, refusal.trailers)
+            error = grpc_status.encode(REJECTION)
+            await context.abort(grpc.StatusCode[error.code], error.message, error.trailers)
         if asked == b"hang":
             self.hangs.set()
             try:

@@ -21,7 +21,7 @@ from raftmq.node.transport.transport import GrpcTransport
 from tests.node.storage.build import sealed
 
 CLUSTER = "cluster-a"
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 """Far more than anything here takes: only a test that has failed waits for it."""
 
 
@@ -97,7 +97,7 @@ class Recorder:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for something that a call to this receiver makes true."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 self._changed.clear()
                 await self._changed.wait()

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
-from .nodes import PATIENCE_S
+from .nodes import TIMEOUT_S
 
 
 class Relay:
@@ -50,7 +50,7 @@ class Relay:
 
     async def until(self, condition: Callable[[], bool]) -> None:
         """Wait for something that a connection that comes or goes or passing bytes make true."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not condition():
                 self._changed.clear()
                 await self._changed.wait()

@@ -20,8 +20,8 @@ from raftmq.node.transport.server import PeerServer
 from raftmq.node.transport.wire.connection import CALL_WINDOW, Pings
 from tests.support.transport.tls import secured
 
-from .library import OPTIONS, REFUSAL, LibraryServer
-from .nodes import CLUSTER, PATIENCE_S, Node, append, heartbeat, hello, info, open_stream
+from .library import OPTIONS, REJECTION, LibraryServer
+from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, hello, info, open_stream
 
 TWO = NodeId(2)
 SIZES = (0, 1, 16_379, 16_384, 65_535, 1 << 20, CALL_WINDOW + 1)
@@ -41,7 +41,7 @@ def securities(request, tmp_path):
 @pytest.fixture
 async def pair(securities, monkeypatch):
     """Our node 1 dials the library's node 2."""
-    monkeypatch.setattr(peer_stream, "PROBE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(peer_stream, "PROBE_TIMEOUT_S", TIMEOUT_S)
     for module in (peer_stream, calls):  # many pings, and none is missed because the machine is busy
         for name in ("PINGS", "BULK_PINGS"):
             monkeypatch.setattr(module, name, Pings(0.05, 1_000))
@@ -75,32 +75,32 @@ async def test_frames_wait_for_a_library_that_does_not_read_and_then_arrive_in_o
 
 async def test_calls_of_any_size_share_a_connection_to_the_library(pair):
     contents = [random.Random(size).randbytes(size) for size in SIZES] + [b"%d" % number for number in range(300)]
-    answers = await asyncio.gather(*(pair[0].transport.forward(TWO, request(each), PATIENCE_S) for each in contents))
+    answers = await asyncio.gather(*(pair[0].transport.forward(TWO, request(each), TIMEOUT_S) for each in contents))
     assert [answer.response for answer in answers] == contents
 
 
 async def test_the_librarys_status_keeps_all_that_it_says(pair):
     for _ in range(3):  # later ones come out of the table of headers
         with pytest.raises(OffsetOutOfRange) as raised:
-            await pair[0].transport.forward(TWO, request(b"refuse"), PATIENCE_S)
-        assert grpc_status.encode(raised.value) == grpc_status.encode(REFUSAL)
+            await pair[0].transport.forward(TWO, request(b"refuse"), TIMEOUT_S)
+        assert grpc_status.encode(raised.value) == grpc_status.encode(REJECTION)
 
 
 async def test_a_call_that_is_given_up_ends_at_the_library_and_the_connection_lives(pair):
     one, two = pair
-    call = asyncio.create_task(one.transport.forward(TWO, request(b"hang"), PATIENCE_S))
+    call = asyncio.create_task(one.transport.forward(TWO, request(b"hang"), TIMEOUT_S))
     await two.hangs.wait()
     call.cancel()
-    await asyncio.wait_for(two.given_up.wait(), PATIENCE_S)
+    await asyncio.wait_for(two.given_up.wait(), TIMEOUT_S)
     with pytest.raises(DeadlineExceeded) as raised:
         await one.transport.forward(TWO, request(b"hang"), 0.01)
     assert raised.value.outcome is Outcome.UNKNOWN
-    assert (await one.transport.forward(TWO, request(b"x"), PATIENCE_S)).response == b"x"
+    assert (await one.transport.forward(TWO, request(b"x"), TIMEOUT_S)).response == b"x"
 
 
 async def test_a_library_that_stops_is_lost_and_nobody_knows_what_became_of_its_calls(pair):
     one, two = pair
-    call = asyncio.create_task(one.transport.forward(TWO, request(b"hang"), PATIENCE_S))
+    call = asyncio.create_task(one.transport.forward(TWO, request(b"hang"), TIMEOUT_S))
     await two.hangs.wait()
     await two.server.stop(None)
     with pytest.raises(Unavailable) as raised:
@@ -137,7 +137,7 @@ async def test_the_librarys_frames_of_any_size_arrive(served):
 async def test_the_librarys_calls_of_any_size_share_a_connection(served):
     stub = peer_pb2_grpc.PeerStub(served[0])
     contents = [random.Random(size).randbytes(size) for size in SIZES] + [b"%d" % number for number in range(300)]
-    answers = await asyncio.gather(*(stub.Forward(request(each), timeout=PATIENCE_S) for each in contents))
+    answers = await asyncio.gather(*(stub.Forward(request(each), timeout=TIMEOUT_S) for each in contents))
     assert [answer.response for answer in answers] == contents
 
 
@@ -146,7 +146,7 @@ async def test_the_library_reads_our_status_and_what_it_gives_up_is_cancelled():
 
     async def forward(asked):
         if asked.request == b"refuse":
-            raise REFUSAL
+            raise REJECTION
         hangs.set()
         try:
             await asyncio.Event().wait()
@@ -160,9 +160,9 @@ async def test_the_library_reads_our_status_and_what_it_gives_up_is_cancelled():
         with pytest.raises(aio.AioRpcError) as raised:
             await stub.Forward(request(b"refuse"))
         told = grpc_status.decode(raised.value.code().name, raised.value.details(), raised.value.trailing_metadata())
-        assert grpc_status.encode(told) == grpc_status.encode(REFUSAL)
+        assert grpc_status.encode(told) == grpc_status.encode(REJECTION)
         call = stub.Forward(request(b"hang"))
         await hangs.wait()
         call.cancel()
-        await asyncio.wait_for(cancelled.wait(), PATIENCE_S)
+        await asyncio.wait_for(cancelled.wait(), TIMEOUT_S)
     await server.close()

@@ -21,7 +21,7 @@ from raftmq.node.transport.send_queue import OutboxLimits, SendQueue
 from raftmq.node.transport.wire import serving
 from raftmq.node.transport.wire.connection import Pings
 
-from .nodes import CLUSTER, PATIENCE_S, Node, append, heartbeat, reply
+from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat, reply
 from .relay import Relay
 
 ONE, TWO = NodeId(1), NodeId(2)
@@ -62,7 +62,7 @@ async def linked(limits: OutboxLimits | None = None) -> AsyncIterator[Link]:
 
 async def logged(logs: Sequence[Mapping[str, Any]], **fields: object) -> Mapping[str, Any]:
     """Wait for the first log line that has these fields."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not (found := [log for log in logs if fields.items() <= log.items()]):  # noqa: ASYNC110  nobody would tell
             await asyncio.sleep(0.01)
     return found[0]
@@ -71,7 +71,7 @@ async def logged(logs: Sequence[Mapping[str, Any]], **fields: object) -> Mapping
 @pytest.fixture
 def patient_probe(monkeypatch: pytest.MonkeyPatch) -> None:
     """For tests that wait for a proof: a busy machine must not turn it into "don't know"."""
-    monkeypatch.setattr(peer_stream, "PROBE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(peer_stream, "PROBE_TIMEOUT_S", TIMEOUT_S)
 
 
 @pytest_asyncio.fixture
@@ -210,7 +210,7 @@ async def test_the_listener_lets_go_of_a_peer_that_has_vanished(monkeypatch: pyt
         connections = [stream.connection for stream in link.two.server._streams.values()]
         link.relay.forward.clear()
         for connection in connections:
-            assert "a ping was not answered" in await asyncio.wait_for(connection.ended, PATIENCE_S)
+            assert "a ping was not answered" in await asyncio.wait_for(connection.ended, TIMEOUT_S)
 
 
 async def test_an_idle_link_stays_up(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -227,7 +227,7 @@ async def test_a_peer_that_reads_nothing_costs_bounded_memory_and_a_restart() ->
     async with linked(OutboxLimits(max_bytes=1_000_000)) as link:
         link.relay.forward.clear()
         sent = 0
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while link.stats(Channel.BULK).overflows == 0:
                 sent += 1
                 link.one.transport.send(TWO, Channel.BULK, append(sent, bytes(100_000)))
@@ -329,7 +329,7 @@ async def test_closing_calls_nobody_back(link: Link) -> None:
 
 async def test_closing_does_not_wait_for_a_peer_that_reads_nothing(link: Link) -> None:
     link.relay.forward.clear()
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while link.stats(Channel.BULK).overflows == 0:
             queued, messages = link.stats(Channel.BULK).frames, link.stats(Channel.BULK).messages
             link.one.transport.send(TWO, Channel.BULK, append(1, bytes(1_000_000)))
@@ -342,7 +342,7 @@ async def test_closing_does_not_wait_for_a_peer_that_reads_nothing(link: Link) -
 async def test_each_channel_has_a_connection_of_its_own(link: Link) -> None:
     """A snapshot or a forwarded call never stands in a heartbeat's way."""
     request = peer_pb2.ForwardRequest(cluster_id=CLUSTER)
-    await link.one.transport.forward(TWO, request, PATIENCE_S)
+    await link.one.transport.forward(TWO, request, TIMEOUT_S)
     assert link.relay.connections == 3
 
 

@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from raftmq.node.transport.probe import ProbeResult, probe
 
-from .nodes import PATIENCE_S, Node
+from .nodes import TIMEOUT_S, Node
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -27,18 +27,18 @@ async def listen(handler: Handler) -> tuple[asyncio.Server, int]:
 
 
 async def test_a_grpc_server_is_alive(node: Node) -> None:
-    assert await probe("127.0.0.1", node.port, PATIENCE_S) is ProbeResult.ALIVE
+    assert await probe("127.0.0.1", node.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
 async def test_a_name_is_alive_when_one_of_its_addresses_is(node: Node) -> None:
     """``localhost`` may be two addresses, of which the node listens on one."""
-    assert await probe("localhost", node.port, PATIENCE_S) is ProbeResult.ALIVE
+    assert await probe("localhost", node.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
 async def test_a_refused_connection_is_proof(node: Node) -> None:
     await node.stop()
-    assert await probe("127.0.0.1", node.port, PATIENCE_S) is ProbeResult.GONE
-    assert await probe("localhost", node.port, PATIENCE_S) is ProbeResult.GONE
+    assert await probe("127.0.0.1", node.port, TIMEOUT_S) is ProbeResult.GONE
+    assert await probe("localhost", node.port, TIMEOUT_S) is ProbeResult.GONE
 
 
 async def test_a_connection_closed_before_the_greeting_is_proof() -> None:
@@ -48,7 +48,7 @@ async def test_a_connection_closed_before_the_greeting_is_proof() -> None:
         writer.close()
 
     server, port = await listen(close)
-    assert await probe("127.0.0.1", port, PATIENCE_S) is ProbeResult.GONE
+    assert await probe("127.0.0.1", port, TIMEOUT_S) is ProbeResult.GONE
     server.close()
 
 
@@ -57,7 +57,7 @@ async def test_a_connection_reset_before_the_greeting_is_proof() -> None:
         writer.transport.abort()
 
     server, port = await listen(reset)
-    assert await probe("127.0.0.1", port, PATIENCE_S) is ProbeResult.GONE
+    assert await probe("127.0.0.1", port, TIMEOUT_S) is ProbeResult.GONE
     server.close()
 
 
@@ -73,9 +73,9 @@ async def test_silence_is_no_proof() -> None:
     server, port = await listen(stay_silent)
     while not began.is_set():  # on a busy machine the time may be over before there is a connection
         assert await probe("127.0.0.1", port, timeout_s=0.05) is ProbeResult.UNKNOWN
-    await asyncio.wait_for(ended.wait(), PATIENCE_S)  # the probe has left nothing open
+    await asyncio.wait_for(ended.wait(), TIMEOUT_S)  # the probe has left nothing open
     server.close()
 
 
 async def test_an_unknown_name_is_no_proof() -> None:
-    assert await probe("no-such-host.invalid", 1, PATIENCE_S) is ProbeResult.UNKNOWN
+    assert await probe("no-such-host.invalid", 1, TIMEOUT_S) is ProbeResult.UNKNOWN

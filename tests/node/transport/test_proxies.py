@@ -17,7 +17,7 @@ from raftmq.node.transport import calls, peer_stream
 from raftmq.node.transport.calls import FORWARD_CONNECTIONS_MAX, ForwardChannel
 from raftmq.node.transport.wire.connection import HEAD, PREFACE, Pings
 
-from .nodes import CLUSTER, PATIENCE_S, Node
+from .nodes import CLUSTER, TIMEOUT_S, Node
 from .relay import Relay
 
 TWO = NodeId(2)
@@ -31,7 +31,7 @@ class Http2Proxy(Relay):
         super().__init__(upstream_port)
         self.is_black_hole = False
         """Nothing passes between the proxy and the node behind it."""
-        self.refusals = 0
+        self.rejections = 0
         """The number of new calls to answer with GOAWAY instead of passing them on."""
         self._senders: dict[asyncio.StreamReader, asyncio.StreamWriter] = {}
 
@@ -50,8 +50,8 @@ class Http2Proxy(Relay):
                 while True:
                     frame, length = frames.Frame.parse_frame_header(memoryview(await source.readexactly(HEAD.size)))
                     frame.parse_body(memoryview(await source.readexactly(length)))
-                    if client is not None and isinstance(frame, frames.HeadersFrame) and self.refusals:
-                        self.refusals -= 1
+                    if client is not None and isinstance(frame, frames.HeadersFrame) and self.rejections:
+                        self.rejections -= 1
                         client.write(frames.GoAwayFrame(0, max(0, frame.stream_id - 2)).serialize())
                         await source.read()
                     else:
@@ -95,7 +95,7 @@ class Upstream:
 @pytest.fixture
 async def upstream(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Upstream]:
     upstream = Upstream()
-    monkeypatch.setattr(calls, "CONNECT_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(calls, "CONNECT_TIMEOUT_S", TIMEOUT_S)
     monkeypatch.setattr("tests.node.transport.nodes.echo_forward", upstream.serve)
     upstream.proxy = Http2Proxy((await upstream.node.start()).port)
     await upstream.proxy.start()
@@ -116,7 +116,7 @@ def request(content: bytes) -> peer_pb2.ForwardRequest:
 
 
 async def call(channel: ForwardChannel, content: bytes) -> bytes:
-    return (await channel.forward(request(content), PATIENCE_S)).response
+    return (await channel.forward(request(content), TIMEOUT_S)).response
 
 
 async def test_calls_beyond_the_stream_limit_use_more_connections_until_the_load_falls(
@@ -144,7 +144,7 @@ async def test_a_call_behind_a_goaway_is_repeated_and_earlier_calls_finish(
     upstream: Upstream, channel: ForwardChannel
 ) -> None:
     polls = await upstream.polls(channel, 1)
-    upstream.proxy.refusals = 1
+    upstream.proxy.rejections = 1
     assert await call(channel, b"produce") == b"produce"
     assert upstream.arrived.qsize() == 1
     upstream.release.set()
@@ -152,7 +152,7 @@ async def test_a_call_behind_a_goaway_is_repeated_and_earlier_calls_finish(
 
 
 async def test_a_call_that_is_refused_twice_was_not_applied(upstream: Upstream, channel: ForwardChannel) -> None:
-    upstream.proxy.refusals = 2
+    upstream.proxy.rejections = 2
     with pytest.raises(Unavailable) as raised:
         await call(channel, b"produce")
     assert (raised.value.outcome, upstream.arrived.qsize()) == (Outcome.NOT_APPLIED, 0)
@@ -180,7 +180,7 @@ async def test_a_black_hole_behind_the_proxy_ends_streams_and_calls(
     try:
         one.transport.set_peers({TWO: ("127.0.0.1", upstream.proxy.port)})
         await one.recorder.until(lambda: len({channel for _, channel in one.recorder.ups}) == len(Channel))
-        poll = asyncio.create_task(one.transport.forward(TWO, request(b"poll"), PATIENCE_S))
+        poll = asyncio.create_task(one.transport.forward(TWO, request(b"poll"), TIMEOUT_S))
         await upstream.arrived.get()
         ups, upstream.proxy.is_black_hole = len(one.recorder.ups), True
         with pytest.raises(Unavailable, match="does not answer behind its proxy") as raised:

@@ -20,7 +20,7 @@ from raftmq.node.transport.calls import accepts_connections
 from raftmq.node.transport.probe import ProbeResult, probe
 from raftmq.node.transport.resolver import Resolver
 
-from .nodes import CLUSTER, PATIENCE_S, Node
+from .nodes import CLUSTER, TIMEOUT_S, Node
 from .test_shared_port import _nodes
 
 NAME = "node-2.test"
@@ -40,7 +40,7 @@ class NameServer:
         if host != NAME:
             return self._getaddrinfo(host, *args, **options)
         self.lookups += 1
-        self.answers.acquire(timeout=2 * PATIENCE_S)
+        self.answers.acquire(timeout=2 * TIMEOUT_S)
         if isinstance(self.result, OSError):
             raise self.result
         return self._getaddrinfo(self.result, *args, **options)
@@ -59,8 +59,8 @@ def dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
 @pytest.fixture
 def prompt_dns(dns: NameServer, monkeypatch: pytest.MonkeyPatch) -> NameServer:
     """Return a name server whose answers always come in time."""
-    monkeypatch.setattr(resolver, "FIRST_WAIT_S", PATIENCE_S)
-    monkeypatch.setattr(resolver, "REFRESH_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(resolver, "FIRST_WAIT_S", TIMEOUT_S)
+    monkeypatch.setattr(resolver, "REFRESH_WAIT_S", TIMEOUT_S)
     dns.answers.release(100)
     return dns
 
@@ -78,12 +78,12 @@ async def test_one_late_answer_is_enough_for_streams_calls_and_probes(
     async with _nodes(tmp_path, security, "plain") as (one, two):
         one.transport.set_peers({TWO: (NAME, two.port)})
         with pytest.raises(Unavailable, match=f"cannot resolve {NAME}: the name server has not answered yet"):
-            await one.transport.forward(TWO, request, PATIENCE_S)
+            await one.transport.forward(TWO, request, TIMEOUT_S)
         dns.answers.release()  # Every later lookup hangs.
         await one.recorder.until(lambda: len(one.recorder.ups) == len(Channel))
-        assert (await one.transport.forward(TWO, request, PATIENCE_S)).response == b"question"
-        assert (await one.transport.identify(NAME, two.port, peer_pb2.IdentifyRequest(), PATIENCE_S)).me.node == 2
-        assert await probe(NAME, two.port, PATIENCE_S) is ProbeResult.ALIVE
+        assert (await one.transport.forward(TWO, request, TIMEOUT_S)).response == b"question"
+        assert (await one.transport.identify(NAME, two.port, peer_pb2.IdentifyRequest(), TIMEOUT_S)).me.node == 2
+        assert await probe(NAME, two.port, TIMEOUT_S) is ProbeResult.ALIVE
         assert await accepts_connections(NAME, two.port)
     assert dns.lookups <= 2
 
@@ -91,7 +91,7 @@ async def test_one_late_answer_is_enough_for_streams_calls_and_probes(
 async def test_a_caller_that_gives_up_does_not_cancel_the_lookup(
     dns: NameServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(resolver, "FIRST_WAIT_S", PATIENCE_S)
+    monkeypatch.setattr(resolver, "FIRST_WAIT_S", TIMEOUT_S)
     names = Resolver()
     first, second = asyncio.create_task(address(names)), asyncio.create_task(address(names))
     await asyncio.sleep(0)
@@ -120,4 +120,4 @@ async def test_an_address_outlives_a_server_failure_but_not_the_removal_of_its_n
 
 async def test_an_invalid_name_is_unavailable(pair: tuple[Node, Node]) -> None:
     with pytest.raises(Unavailable, match="cannot resolve"):
-        await pair[0].transport.identify("a..b", 1, peer_pb2.IdentifyRequest(), PATIENCE_S)
+        await pair[0].transport.identify("a..b", 1, peer_pb2.IdentifyRequest(), TIMEOUT_S)

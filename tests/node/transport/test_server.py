@@ -20,7 +20,7 @@ from raftmq.node.transport.wire import serving
 from raftmq.node.transport.wire.call import MAX_MESSAGE_BYTES
 
 from .library import OPTIONS
-from .nodes import CLUSTER, PATIENCE_S, Node, RawCall, append, heartbeat, hello, info, open_stream
+from .nodes import CLUSTER, TIMEOUT_S, Node, RawCall, append, heartbeat, hello, info, open_stream
 
 REFUSED = grpc.StatusCode.FAILED_PRECONDITION
 
@@ -44,7 +44,7 @@ def wire(frame: Frame) -> bytes:
 
 async def code(call: RawCall) -> grpc.StatusCode:
     """How a stream ended; fails where it does not end."""
-    return await asyncio.wait_for(call.code(), PATIENCE_S)
+    return await asyncio.wait_for(call.code(), TIMEOUT_S)
 
 
 async def accepted(channel: aio.Channel, greeting: bytes) -> RawCall:
@@ -194,7 +194,7 @@ async def test_one_port_takes_one_listener(node: Node) -> None:
 
 async def test_a_port_that_is_full_does_not_look_like_a_process_that_is_gone(node: Node) -> None:
     node.server._port._connections_max = 0
-    assert await probe("127.0.0.1", node.port, PATIENCE_S) is ProbeResult.ALIVE
+    assert await probe("127.0.0.1", node.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
 async def test_silence_does_not_hold_a_connection_or_a_call(
@@ -206,5 +206,5 @@ async def test_silence_does_not_hold_a_connection_or_a_call(
     unasked = channel.stream_unary("/raftmq.internal.v1.Peer/Forward", None, None)(None)
     assert await code(unasked) is grpc.StatusCode.DEADLINE_EXCEEDED
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
-    assert await asyncio.wait_for(reader.read(), PATIENCE_S), "the settings, and then the end"
+    assert await asyncio.wait_for(reader.read(), TIMEOUT_S), "the settings, and then the end"
     writer.close()

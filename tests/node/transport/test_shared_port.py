@@ -17,7 +17,7 @@ from raftmq.node.transport.encryption import CutOff, check_encryption
 from raftmq.node.transport.probe import ProbeResult, probe
 from tests.support.transport.shared_port import _nodes
 
-from .nodes import CLUSTER, PATIENCE_S, Node, append
+from .nodes import CLUSTER, TIMEOUT_S, Node, append
 
 LARGE = bytes(3_000_000)
 
@@ -31,14 +31,14 @@ async def test_neighbours_of_a_move_understand_each_other(tmp_path: Path, kinds:
             here.transport.send(there.id, Channel.BULK, append(7, LARGE, here.id, there.id))
             await there.recorder.until(lambda there=there: there.recorder.appended == [7])
             request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=here.id, request=LARGE)
-            assert (await here.transport.forward(there.id, request, PATIENCE_S)).response == LARGE
+            assert (await here.transport.forward(there.id, request, TIMEOUT_S)).response == LARGE
             # A probe that took a living node for dead would start an election.
-            assert await probe("127.0.0.1", there.port, PATIENCE_S) is ProbeResult.ALIVE
+            assert await probe("127.0.0.1", there.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
 async def test_what_a_port_accepts(tmp_path: Path) -> None:
     async with _nodes(tmp_path, "plain", "both", "tls") as nodes:
-        found = [await accepted_at(f"127.0.0.1:{node.port}", PATIENCE_S) for node in nodes]
+        found = [await accepted_at(f"127.0.0.1:{node.port}", TIMEOUT_S) for node in nodes]
     assert found == [Accepted(plain_text=True), Accepted(tls=True, plain_text=True), Accepted(tls=True)]
     assert await accepted_at(f"127.0.0.1:{nodes[0].port}") == Accepted()
 

@@ -10,9 +10,9 @@ from hyperframe import frame as frames
 from raftmq.node.transport import calls, server
 from raftmq.node.transport.peer_stream import KEEPALIVE_METADATA
 from raftmq.node.transport.wire import headers, serving
-from raftmq.node.transport.wire.asking import Asking
+from raftmq.node.transport.wire.asking import OutboundCall
 from raftmq.node.transport.wire.call import CREDIT_BYTES
-from raftmq.node.transport.wire.serving import Accepted
+from raftmq.node.transport.wire.serving import InboundConnection
 
 from .nodes import Node, hello
 from .test_wire import GREETING, Wire, dialled, echoing, framed, opening
@@ -22,7 +22,7 @@ LARGE_FRAME = frames.DataFrame(1, framed(bytes(900_000))).serialize()
 
 
 def accepted_stream(node: Node, *metadata: str) -> Wire:
-    wire = Wire(Accepted("test:1", node.server._begin))
+    wire = Wire(InboundConnection("test:1", node.server._begin))
     block = headers.pack([(":path", calls.SEND), *((name, "1") for name in metadata)])
     request = frames.HeadersFrame(1, block, flags=["END_HEADERS"]).serialize()
     wire.connection.data_received(GREETING + request + frames.DataFrame(1, framed(hello())).serialize())
@@ -72,7 +72,7 @@ async def test_a_large_request_may_take_longer_than_the_arrival_timeout(monkeypa
 async def test_a_snapshot_part_may_take_longer_than_the_timeout_for_silence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(calls, "PART_TIMEOUT_S", 0)
     wire = dialled()
-    call = Asking(wire.connection, "/a/B")
+    call = OutboundCall(wire.connection, "/a/B")
     part = asyncio.create_task(calls._next_part(call))
     for at in range(0, len(LARGE_FRAME), 50_000):
         await asyncio.sleep(0)

@@ -17,11 +17,11 @@ from raftmq.errors import Unavailable
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import (
     Anchor,
-    SnapshotBase,
     SnapshotEnd,
     SnapshotEntries,
     SnapshotHead,
     SnapshotPart,
+    SnapshotSegment,
     SnapshotState,
     StateKind,
 )
@@ -49,7 +49,7 @@ def entry(index: int, payload: bytes = b"payload") -> LogEntry:
 ENTRIES = SnapshotEntries((entry(8), entry(9, bytes(300_000))))
 STATE = SnapshotState(((StateKind.APPLIED, b"", b"row"), (StateKind.PRODUCER, b"12345678", b"")))
 END = SnapshotEnd(bytes(16))
-BASE = SnapshotBase(((Offset(3), b"a record"), (Offset(7), b"")))
+BASE = SnapshotSegment(((Offset(3), b"a record"), (Offset(7), b"")))
 OTHERS: list[SnapshotPart] = [SnapshotEntries(()), SnapshotState(()), replace(HEAD, base=b"a row")]
 PARTS: list[SnapshotPart] = [HEAD, ENTRIES, BASE, STATE, END, *OTHERS]
 

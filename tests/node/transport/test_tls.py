@@ -23,7 +23,7 @@ from raftmq.node.transport.probe import ProbeResult, probe
 from tests.common.tls.files import node_pems, write_node
 from tests.support.transport.tls import AUTHORITY, secured
 
-from .nodes import CLUSTER, PATIENCE_S, Node, heartbeat, hello, open_stream
+from .nodes import CLUSTER, TIMEOUT_S, Node, heartbeat, hello, open_stream
 
 
 @pytest_asyncio.fixture
@@ -45,16 +45,16 @@ async def test_nodes_with_certificates_talk_and_are_alive(nodes: tuple[Node, Nod
     )
     assert answer.response == b"x"
     asked = peer_pb2.IdentifyRequest(**{"from": peer_pb2.ReplicaId(node=1)})
-    assert (await one.transport.identify("127.0.0.1", two.port, asked, PATIENCE_S)).me.node == 2
+    assert (await one.transport.identify("127.0.0.1", two.port, asked, TIMEOUT_S)).me.node == 2
     # A probe that took a living node for dead would start an election.
-    assert await probe("127.0.0.1", two.port, PATIENCE_S) is ProbeResult.ALIVE
+    assert await probe("127.0.0.1", two.port, TIMEOUT_S) is ProbeResult.ALIVE
 
 
 async def test_an_address_that_leads_to_another_node_is_not_talked_to(nodes: tuple[Node, Node]) -> None:
     one, two = nodes
     one.transport.set_peers({3: ("127.0.0.1", two.port)})
     with pytest.raises(Unavailable, match=r"node-3\S+ was dialled, and the certificate there stands for .*node-2"):
-        await one.transport.forward(3, peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1), PATIENCE_S)
+        await one.transport.forward(3, peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1), TIMEOUT_S)
     assert two.server.counts.snapshot() == {}
 
 
@@ -62,7 +62,7 @@ async def test_a_node_of_another_authority_is_not_talked_to(nodes: tuple[Node, N
     """Though it has the right name, and would accept the caller."""
     impostor = await secured(tmp_path, 3, Authority.create("other")).start()
     with pytest.raises(Unavailable, match="certificate verify failed"):
-        await nodes[0].transport.identify("127.0.0.1", impostor.port, peer_pb2.IdentifyRequest(), PATIENCE_S)
+        await nodes[0].transport.identify("127.0.0.1", impostor.port, peer_pb2.IdentifyRequest(), TIMEOUT_S)
     await impostor.stop()
 
 
@@ -70,8 +70,8 @@ async def test_a_node_of_another_authority_is_not_talked_to(nodes: tuple[Node, N
 async def test_plain_text_is_served_only_where_it_is_allowed(nodes: tuple[Node, Node], accepts_both: bool) -> None:
     address = f"127.0.0.1:{nodes[1].port}"
     nodes[1].security.accepts_both = accepts_both
-    assert await accepted_at(address, PATIENCE_S) == Accepted(tls=True, plain_text=accepts_both)
-    asking = identify(address, peer_pb2.IdentifyRequest(), PATIENCE_S, PLAIN_TEXT)
+    assert await accepted_at(address, TIMEOUT_S) == Accepted(tls=True, plain_text=accepts_both)
+    asking = identify(address, peer_pb2.IdentifyRequest(), TIMEOUT_S, PLAIN_TEXT)
     (answer,) = await asyncio.gather(asking, return_exceptions=True)
     assert type(answer) is (peer_pb2.IdentifyResponse if accepts_both else Unavailable)
 
@@ -83,9 +83,9 @@ async def test_a_caller_without_a_certificate_gets_no_connection(nodes: tuple[No
     credentials = grpc.ssl_channel_credentials(AUTHORITY.certificate)
     name = [("grpc.ssl_target_name_override", node_name(2, CLUSTER))]
     async with aio.secure_channel(f"127.0.0.1:{two.port}", credentials, name) as channel:
-        with pytest.raises(aio.AioRpcError) as refusal:
-            await channel.unary_unary("/raftmq.internal.v1.Peer/Identify", None, None)(b"", timeout=PATIENCE_S)
-    assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
+        with pytest.raises(aio.AioRpcError) as error:
+            await channel.unary_unary("/raftmq.internal.v1.Peer/Identify", None, None)(b"", timeout=TIMEOUT_S)
+    assert error.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 def _channel(node: Node, name: str, *names: str, authority: Authority = AUTHORITY) -> aio.Channel:
@@ -107,9 +107,9 @@ async def test_only_a_node_may_call_and_only_as_itself(nodes: tuple[Node, Node])
         async with _channel(two, node_name(1, CLUSTER), *names) as channel:
             for method, request in calls.items():
                 call = channel.unary_unary(f"/raftmq.internal.v1.Peer/{method}", None, None)
-                with pytest.raises(aio.AioRpcError) as refusal:
-                    await call(request.SerializeToString(), timeout=PATIENCE_S)
-                assert refusal.value.code() is grpc.StatusCode.PERMISSION_DENIED
+                with pytest.raises(aio.AioRpcError) as error:
+                    await call(request.SerializeToString(), timeout=TIMEOUT_S)
+                assert error.value.code() is grpc.StatusCode.PERMISSION_DENIED
             stream = open_stream(channel)
             if names == (node_name(3, CLUSTER),):  # the others are refused before they have said anything
                 await stream.write(hello(1, to_node=2))
@@ -126,22 +126,22 @@ async def test_a_node_that_was_removed_may_only_ask_who_is_there(nodes: tuple[No
     async with _channel(two, "x", node_name(1, CLUSTER)) as channel:
         for method in service.methods:
             if method.name != "Identify":
-                call = channel.stream_stream(f"/{service.full_name}/{method.name}", None, None)(timeout=PATIENCE_S)
+                call = channel.stream_stream(f"/{service.full_name}/{method.name}", None, None)(timeout=TIMEOUT_S)
                 assert await call.code() is grpc.StatusCode.FAILED_PRECONDITION
                 assert "node 1 was removed from the cluster" in str(await call.details())
         asked = peer_pb2.IdentifyRequest(**{"from": peer_pb2.ReplicaId(node=1)})
-        assert (await peer_pb2_grpc.PeerStub(channel).Identify(asked, timeout=PATIENCE_S)).me.node == 2
+        assert (await peer_pb2_grpc.PeerStub(channel).Identify(asked, timeout=TIMEOUT_S)).me.node == 2
     async with _channel(two, "x", node_name(1, CLUSTER), node_name(3, CLUSTER)) as channel:
         request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=3, request=b"x")
-        assert (await peer_pb2_grpc.PeerStub(channel).Forward(request, timeout=PATIENCE_S)).response == b"x"
+        assert (await peer_pb2_grpc.PeerStub(channel).Forward(request, timeout=TIMEOUT_S)).response == b"x"
 
 
 async def test_another_authority_gets_no_connection(nodes: tuple[Node, Node]) -> None:
     two = nodes[1]
     async with _channel(two, "x", node_name(1, CLUSTER), authority=Authority.create("other")) as channel:
-        with pytest.raises(aio.AioRpcError) as refusal:
-            await channel.unary_unary("/raftmq.internal.v1.Peer/Identify", None, None)(b"", timeout=PATIENCE_S)
-    assert refusal.value.code() is grpc.StatusCode.UNAVAILABLE
+        with pytest.raises(aio.AioRpcError) as error:
+            await channel.unary_unary("/raftmq.internal.v1.Peer/Identify", None, None)(b"", timeout=TIMEOUT_S)
+    assert error.value.code() is grpc.StatusCode.UNAVAILABLE
 
 
 async def test_forwarding_goes_on_with_a_new_certificate(nodes: tuple[Node, Node], tmp_path: Path) -> None:
@@ -149,7 +149,7 @@ async def test_forwarding_goes_on_with_a_new_certificate(nodes: tuple[Node, Node
     one, two = nodes
     one.transport.set_peers({two.id: ("127.0.0.1", two.port)})
     request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, from_node=1, request=b"x")
-    assert (await one.transport.forward(two.id, request, PATIENCE_S)).response == b"x"
+    assert (await one.transport.forward(two.id, request, TIMEOUT_S)).response == b"x"
     new = Authority.create("new")
     for node in nodes:
         write_node(tmp_path / str(node.id), node_pems(new, node.id), new.certificate)
@@ -158,7 +158,7 @@ async def test_forwarding_goes_on_with_a_new_certificate(nodes: tuple[Node, Node
     await two.start()
     for _ in range(100):
         try:
-            answer = await one.transport.forward(two.id, request, PATIENCE_S)
+            answer = await one.transport.forward(two.id, request, TIMEOUT_S)
             break
         except Unavailable:  # the connection before is still being given up
             continue

@@ -12,7 +12,7 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import Channel
 from raftmq.node.transport import peer_stream
 
-from .nodes import CLUSTER, PATIENCE_S, Node, append, heartbeat
+from .nodes import CLUSTER, TIMEOUT_S, Node, append, heartbeat
 
 TWO = NodeId(2)
 
@@ -26,7 +26,7 @@ async def life_of_a_link() -> None:
     one.transport.send(TWO, Channel.BULK, append(1, bytes(1_000_000)))
     await two.recorder.until(lambda: (two.recorder.beats, two.recorder.appended) == ([1], [1]))
     request = peer_pb2.ForwardRequest(cluster_id=CLUSTER, request=b"question")
-    assert (await one.transport.forward(TWO, request, PATIENCE_S)).response == b"question"
+    assert (await one.transport.forward(TWO, request, TIMEOUT_S)).response == b"question"
     await two.stop()
     await one.recorder.until(lambda: one.recorder.losses == [(TWO, 1)])
     await two.start()
@@ -36,6 +36,6 @@ async def life_of_a_link() -> None:
 
 
 def test_a_link_lives_on_uvloop(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_stream, "PROBE_TIMEOUT_S", PATIENCE_S)
+    monkeypatch.setattr(peer_stream, "PROBE_TIMEOUT_S", TIMEOUT_S)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(life_of_a_link())

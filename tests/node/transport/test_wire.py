@@ -18,9 +18,9 @@ from raftmq.errors import Outcome, RaftmqError, Unavailable
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.transport.wire import connection as http2
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.asking import Asking, CallRefused, Dialled
+from raftmq.node.transport.wire.asking import CallRefused, OutboundCall, OutboundConnection
 from raftmq.node.transport.wire.connection import CALL_WINDOW, NUMBER_MAX, PREFACE, Pings
-from raftmq.node.transport.wire.serving import Accepted, Answering
+from raftmq.node.transport.wire.serving import InboundCall, InboundConnection
 from tests.support.transport.wire import GREETING, REQUEST, Wire, dialled, echoing, framed, opening
 
 
@@ -72,11 +72,11 @@ async def test_echoes_are_whole_however_windows_change_and_bytes_are_cut(seed):
 
 
 async def test_our_calls_are_right_for_a_strict_server():
-    wire, judge = Wire(Dialled("x:1", Pings(60, 2))), H2Connection(H2Configuration(client_side=False))
+    wire, judge = Wire(OutboundConnection("x:1", Pings(60, 2))), H2Connection(H2Configuration(client_side=False))
     judge.initiate_connection()
     wire.connection.data_received(judge.data_to_send())
     message = random.Random(1).randbytes(200_000)
-    call = Asking(wire.connection, "/a/B")
+    call = OutboundCall(wire.connection, "/a/B")
     call.send(message)
     call.end()
     got, seen = b"", []
@@ -143,7 +143,7 @@ async def test_rubbish_costs_at_most_the_connection():
             wire.connection.data_received(GREETING)
         else:
             wire = dialled()
-            Asking(wire.connection, "/a/B")
+            OutboundCall(wire.connection, "/a/B")
         wire.feed(bytes(data), rng)
         outcomes.add(bool(wire.connection.reason))
         wire.connection.close("done")
@@ -162,7 +162,7 @@ async def test_who_asks_on_and_reads_no_answer_is_cut_off(monkeypatch):
 
 async def test_answers_that_are_not_taken_get_no_more_room():
     wire = dialled()
-    call = Asking(wire.connection, "/a/B")
+    call = OutboundCall(wire.connection, "/a/B")
     wire.take()
     part = frames.DataFrame(1, framed(bytes(CALL_WINDOW // 8 - 5))).serialize()
     wire.connection.data_received(part * 8)
@@ -179,12 +179,12 @@ async def test_answers_that_are_not_taken_get_no_more_room():
 
 async def test_after_a_go_away_calls_that_were_taken_end_well_and_no_new_one_begins():
     wire = dialled()
-    taken, late = Asking(wire.connection, "/a/B"), Asking(wire.connection, "/a/B")
+    taken, late = OutboundCall(wire.connection, "/a/B"), OutboundCall(wire.connection, "/a/B")
     wire.connection.data_received(frames.GoAwayFrame(0, taken.number).serialize())
     with pytest.raises(CallRefused):
         await late.answer()
     with pytest.raises(ConnectionError):
-        Asking(wire.connection, "/a/B")
+        OutboundCall(wire.connection, "/a/B")
     assert not wire.connection.reason
     wire.connection.data_received(frames.HeadersFrame(1, headers.OK, flags=["END_HEADERS", "END_STREAM"]).serialize())
     assert await taken.answer() is None
@@ -195,7 +195,7 @@ async def test_after_a_go_away_calls_that_were_taken_end_well_and_no_new_one_beg
 async def test_the_outcome_of_a_reset_call_is_unknown(code):
     """This includes REFUSED_STREAM, which haproxy also sends for calls that have reached the node."""
     wire = dialled()
-    call = Asking(wire.connection, "/a/B")
+    call = OutboundCall(wire.connection, "/a/B")
     wire.connection.data_received(frames.RstStreamFrame(call.number, code).serialize())
     with pytest.raises(Unavailable) as raised:
         await call.answer()
@@ -209,7 +209,7 @@ async def test_the_outcome_of_a_reset_call_is_unknown(code):
 )
 async def test_the_http_status_of_a_proxy_is_mapped_and_shown(http, code, body):
     wire = dialled()
-    call = Asking(wire.connection, "/a/B")
+    call = OutboundCall(wire.connection, "/a/B")
     page = frames.DataFrame(1, body, flags=["END_STREAM"]).serialize()
     wire.connection.data_received(response(1, http) + page if body else response(1, http, "END_STREAM"))
     with pytest.raises(RaftmqError, match=f"HTTP status {http}") as raised:
@@ -226,7 +226,7 @@ async def test_the_first_header_block_after_a_smaller_table_size_updates_the_siz
     blocks = []
     for _ in range(2):
         wire.take()
-        Asking(wire.connection, "/a/B")
+        OutboundCall(wire.connection, "/a/B")
         blocks.append(wire.take()[http2.HEAD.size :])
         assert (":path", "/a/B") in decoder.decode(blocks[-1])
     assert blocks[0] == b"\x20" + blocks[1]
@@ -250,9 +250,9 @@ async def test_the_window_of_the_connection_is_replenished(monkeypatch):
     window = 2**20 - 1
     monkeypatch.setattr(http2, "NUMBER_MAX", window)
     monkeypatch.setattr(http2, "CALL_WINDOW", window)
-    server = Wire(Accepted("test", lambda *call: Answering(*call, CallCounts())))
-    client, message = Wire(Dialled("x", Pings(60, 2))), bytes(100_000)
-    call = Asking(client.connection, "/a/B")
+    server = Wire(InboundConnection("test", lambda *call: InboundCall(*call, CallCounts())))
+    client, message = Wire(OutboundConnection("x", Pings(60, 2))), bytes(100_000)
+    call = OutboundCall(client.connection, "/a/B")
     for _ in range(3 * window // len(message)):
         call.send(message)
         while client.written or server.written:
@@ -265,7 +265,7 @@ async def test_the_window_of_the_connection_is_replenished(monkeypatch):
 async def test_a_connection_takes_no_call_after_its_last_number():
     wire = dialled()
     wire.connection.newest_call = NUMBER_MAX - 2
-    last = Asking(wire.connection, "/a/B")
+    last = OutboundCall(wire.connection, "/a/B")
     assert (last.number, last.is_open, wire.connection.takes_calls) == (NUMBER_MAX, True, False)
     last.cancel()
     assert wire.connection.reason

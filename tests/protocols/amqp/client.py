@@ -15,7 +15,7 @@ from pamqp.commands import Basic, Channel, Confirm, Connection, Exchange, Queue
 
 from raftmq.cli.supervisor import LocalCluster
 
-PATIENCE_S = 120
+TIMEOUT_S = 120
 CAPABILITIES = dict.fromkeys(("consumer_cancel_notify", "connection.blocked", "authentication_failure_close"), True)
 
 
@@ -102,7 +102,7 @@ class Client:
     async def expect(self, *kinds: type) -> Any:
         """The first method of one of these kinds; if it carries a message, that."""
         at = 0
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 if at == len(self.unasked):
                     found = await self._next()
@@ -196,7 +196,7 @@ async def connected(cluster: LocalCluster, node: int = 1, *, confirms: bool = Tr
                 await client.close()
 
 
-async def refusal(answer: Awaitable[Any]) -> Closed:
+async def rejection(answer: Awaitable[Any]) -> Closed:
     try:
         found = await answer
     except Closed as closed:
@@ -205,7 +205,7 @@ async def refusal(answer: Awaitable[Any]) -> Closed:
 
 
 async def until(holds: Callable[[], Awaitable[Any]]) -> Any:
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         while not (found := await holds()):  # noqa: ASYNC110  it asks the nodes
             await asyncio.sleep(0.02)
     return found

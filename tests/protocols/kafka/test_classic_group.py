@@ -37,7 +37,7 @@ async def settled(group: ClassicGroup, *names: str) -> float:
     return 1.0
 
 
-def refusal(call, *arguments) -> ErrorCode:
+def rejection(call, *arguments) -> ErrorCode:
     with pytest.raises(GroupError) as caught:
         call(*arguments)
     return caught.value.code
@@ -47,12 +47,12 @@ async def test_a_member_that_comes_has_all_join_again():
     group = ClassicGroup()
     now = await settled(group, "a")
     second = join(group, member("b"), now)
-    assert refusal(group.heartbeat, "a", None, 1, now) is ErrorCode.REBALANCE_IN_PROGRESS
+    assert rejection(group.heartbeat, "a", None, 1, now) is ErrorCode.REBALANCE_IN_PROGRESS
     assert not second.done()
     first = join(group, member("a"), now)
     assert sorted((await first).members) == [("a", None, b"orders"), ("b", None, b"orders")]
     assert ((await first).generation, (await second).generation, (await second).members) == (2, 2, ())
-    assert refusal(group.heartbeat, "a", None, 1, now) is ErrorCode.ILLEGAL_GENERATION
+    assert rejection(group.heartbeat, "a", None, 1, now) is ErrorCode.ILLEGAL_GENERATION
 
 
 async def test_who_is_silent_or_does_not_join_again_is_left_out():
@@ -78,17 +78,17 @@ async def test_a_member_that_was_restarted_under_its_instance_id_goes_on():
     answer = await group.join(member("new", 2.0, instance="i"), "consumer", 2.0)
     assert (answer.generation, answer.members) == (1, ()), "nobody joins again"
     assert await group.sync("new", "i", 1, {}, 2.0) == b"share"
-    assert refusal(group.heartbeat, "old", "i", 1, 2.0) is ErrorCode.FENCED_INSTANCE_ID
+    assert rejection(group.heartbeat, "old", "i", 1, 2.0) is ErrorCode.FENCED_INSTANCE_ID
 
 
 async def test_what_is_refused():
     group = ClassicGroup()
-    assert refusal(group.join, member("stranger"), "consumer", 0.0) is ErrorCode.UNKNOWN_MEMBER_ID
+    assert rejection(group.join, member("stranger"), "consumer", 0.0) is ErrorCode.UNKNOWN_MEMBER_ID
     now = await settled(group, "a")
     group.promise("b", now, SESSION_S)
     other = member("b", now, roundrobin=b"orders")
-    assert refusal(group.join, other, "consumer", now) is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
-    assert refusal(group.leave, "c", None, now) is ErrorCode.UNKNOWN_MEMBER_ID
+    assert rejection(group.join, other, "consumer", now) is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
+    assert rejection(group.leave, "c", None, now) is ErrorCode.UNKNOWN_MEMBER_ID
     group.leave("a", None, now)
     assert (group.state, group.members) == (State.EMPTY, {})
 

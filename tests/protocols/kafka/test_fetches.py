@@ -62,7 +62,7 @@ def request(min_bytes: int, max_bytes: int, *partitions: int, isolation: int = 0
 async def test_an_answer_waits_until_there_is_as_much_as_the_client_asks_for(
     asked: SimpleNamespace, present: int, reads: range
 ) -> None:
-    view: Any = SimpleNamespace(cluster=SimpleNamespace(image=image_of()))
+    view: Any = SimpleNamespace(controller=SimpleNamespace(image=image_of()))
     handler, log = FetchHandler(view), Log(present)
     passing = asyncio.create_task(pass_time())
     session: Any = log
@@ -100,7 +100,7 @@ class InTransactions:
 async def test_clients_learn_once_what_was_aborted_and_end_where_nothing_is_decided(
     isolation: int, records: int
 ) -> None:
-    view: Any = SimpleNamespace(cluster=SimpleNamespace(image=image_of()))
+    view: Any = SimpleNamespace(controller=SimpleNamespace(image=image_of()))
     partition: Any = InTransactions()
     passing = asyncio.create_task(pass_time())
     asked = request(1 << 20, 1 << 20, 0, isolation=isolation)
@@ -121,7 +121,7 @@ class CompactedAway:
 
 
 async def test_an_empty_batch_moves_a_client_past_a_gap_at_the_end() -> None:
-    view: Any = SimpleNamespace(cluster=SimpleNamespace(image=image_of()))
+    view: Any = SimpleNamespace(controller=SimpleNamespace(image=image_of()))
     session: Any = CompactedAway()
     (topic,) = (await FetchHandler(view).fetch(request(1, 1 << 20, 0), 12, session))["responses"]
     (partition,) = topic["partitions"]

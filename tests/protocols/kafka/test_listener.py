@@ -83,16 +83,16 @@ async def test_requests_arrive_in_pieces(seed: int) -> None:
 
 async def test_a_request_sees_what_those_before_it_have_done() -> None:
     """But appends go on side by side: each waits for the disks."""
-    under_way: list[ApiKey] = []
+    in_flight: list[ApiKey] = []
     seen: list[tuple[ApiKey, int]] = []
     go_on = asyncio.Event()
 
     def handler(key: ApiKey) -> Handler:
         async def handle(_request: SimpleNamespace, _version: int, _session: Session) -> Mapping[str, Any]:
-            seen.append((key, len(under_way)))
-            under_way.append(key)
+            seen.append((key, len(in_flight)))
+            in_flight.append(key)
             await go_on.wait()
-            under_way.remove(key)
+            in_flight.remove(key)
             return {}
 
         return handle

@@ -59,7 +59,7 @@ async def asked(tmp_path: Path) -> Any:
     """A function that sends a request with a name in it, and returns the answer without that name."""
     async with running(1) as (node,):
         handlers = _handlers(node, tmp_path)
-        admin, stranger = (_session(node, user) for user in ("admin", "stranger"))
+        admin, outsider = (_session(node, user) for user in ("admin", "stranger"))
         await node.cluster.ensure_groups_topic(1_000)
         await admin.call("Groups.Heartbeat", groups_pb2.HeartbeatRequest(group=THERE, member_id="m", topics=[THERE]))
         join = _request(APIS[ApiKey.JOIN_GROUP].fields[0], CLASSIC) | {"member_id": "", "group_instance_id": None}
@@ -70,7 +70,7 @@ async def asked(tmp_path: Path) -> Any:
 
         async def ask(key: ApiKey, name: str) -> str:
             request = SimpleNamespace(**_request(APIS[key].fields[0], name))
-            return repr(await handlers.table[key](request, APIS[key].last, stranger)).replace(name, "NAME")
+            return repr(await handlers.table[key](request, APIS[key].last, outsider)).replace(name, "NAME")
 
         yield ask
         handlers.close()

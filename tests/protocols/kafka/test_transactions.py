@@ -198,8 +198,8 @@ async def test_a_transaction_that_hangs_is_aborted_where_it_is_known(
     async def end_transaction(group: int, end: Any, timeout_ms: int) -> None:
         ended.append((group, end.producer_id, end.epoch, end.commit))
 
-    host: Any = tools._view.host
-    host.end_transaction = end_transaction
+    local_partitions: Any = tools._view.local_partitions
+    local_partitions.end_transaction = end_transaction
     (marker,) = (await tools.write_txn_markers(markers(commit=commit), 1, session))["markers"]
     assert marker["topics"][0]["partitions"] == [{"partition_index": 0, "error_code": code}]
     aborted = [call.id for call in session.calls if isinstance(call, transactions_pb2.AbortTransactionRequest)]

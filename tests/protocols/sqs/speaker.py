@@ -101,8 +101,8 @@ async def refused(answer: Awaitable[Any]) -> str:
     """The name of the error."""
     try:
         found = await answer
-    except Refused as refusal:
-        return refusal.name
+    except Refused as error:
+        return error.name
     raise AssertionError(f"it was not refused: {found}")
 
 

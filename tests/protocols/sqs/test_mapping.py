@@ -65,9 +65,9 @@ def test_attributes_are_told_as_they_were_set() -> None:
     ],
 )
 def test_what_would_not_be_done_is_refused_by_name(name: str, value: str, error: str) -> None:
-    with pytest.raises(Refusal, match=name) as refusal:
+    with pytest.raises(Refusal, match=name) as rejection:
         with_attributes({name: value})
-    assert refusal.value.name == error
+    assert rejection.value.name == error
 
 
 @given(st.sampled_from(sorted(attributes.NAMES)), WORDS | ANY_JSON.map(json.dumps), st.booleans())
@@ -145,5 +145,5 @@ def test_attributes_are_chosen_by_name_or_beginning() -> None:
 
 @pytest.mark.parametrize("kind", [errors.NoLeader, errors.DeadlineExceeded, errors.QueueFull, errors.MemoryPressure])
 def test_what_may_pass_is_told_so_that_sdks_repeat_it(kind: type[errors.RaftmqError]) -> None:
-    refusal = refusal_of(kind("now"))
-    assert (refusal.status >= 500 or refusal.code == "RequestThrottled", refusal.is_senders_fault) == (True, False)
+    error = refusal_of(kind("now"))
+    assert (error.status >= 500 or error.code == "RequestThrottled", error.is_senders_fault) == (True, False)

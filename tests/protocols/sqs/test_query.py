@@ -69,8 +69,8 @@ FORMS = st.lists(st.tuples(st.lists(PARTS, max_size=12).map(".".join), st.text(m
 def test_any_form_is_read_or_refused(form: bytes) -> None:
     try:
         assert isinstance(query.read(form), dict)
-    except Refusal as refusal:
-        assert refusal.name == "MalformedQueryString"  # noqa: PT017
+    except Refusal as error:
+        assert error.name == "MalformedQueryString"  # noqa: PT017
 
 
 def test_a_name_of_any_depth_is_no_danger() -> None:

@@ -37,8 +37,8 @@ def signed(
 def verdict(head: Head, body: bytes = b"{}", secret: str = SECRET, after_s: int = 0) -> str:
     try:
         claim = claim_of(head, time.time() + after_s)
-    except Refusal as refusal:
-        return refusal.name
+    except Refusal as error:
+        return error.name
     if claim is None:
         return "unsigned"
     return claim.key_id if SigningKeys().has_signed(secret, claim, string_to_sign(head, claim, body)) else "wrong"

@@ -28,7 +28,7 @@ OPTIONS = (
     # Whoever connects waits for every page that is open, and the browser's own first one may never be ready.
     "--no-startup-window",
 )  # fmt: skip
-PATIENCE_MS = 90_000
+TIMEOUT_MS = 90_000
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ async def window(chromium: str, address: str) -> AsyncIterator[Page]:
     """Of 1440 by 900. A script that fails, that the page's own rules forbid, or a request to anybody else fails the
     test. Closed clusters of tests have an authority of their own, which the browser does not know."""
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.connect_over_cdp(chromium, timeout=PATIENCE_MS)
+        browser = await playwright.chromium.connect_over_cdp(chromium, timeout=TIMEOUT_MS)
         page = await browser.new_page(
             base_url=address, ignore_https_errors=True, viewport={"width": 1440, "height": 900}
         )
@@ -73,8 +73,8 @@ async def window(chromium: str, address: str) -> AsyncIterator[Page]:
         page.on("pageerror", lambda error: faults.append(str(error)))
         page.on("console", lambda line: faults.append(line.text) if "Content Security" in line.text else None)
         page.on("request", lambda request: None if "://127.0.0.1:" in request.url else faults.append(request.url))
-        page.set_default_timeout(PATIENCE_MS)
-        expect.set_options(timeout=PATIENCE_MS)
+        page.set_default_timeout(TIMEOUT_MS)
+        expect.set_options(timeout=TIMEOUT_MS)
         yield page
         await page.context.close()
         assert faults == []

@@ -30,7 +30,7 @@ async def test_the_api_is_that_of_grpc_and_not_for_other_sites(api: Api) -> None
     url = f"{api.address}/api"
     status, created = await ask(f"{url}/Admin/CreateTopic", {"name": "orders", "partitions": 1})
     assert (status, created["topic"]["name"]) == (200, "orders")
-    refusals = await asyncio.gather(
+    rejections = await asyncio.gather(
         ask(f"{url}/Admin/DeleteTopic", {"name": "none"}),
         ask(f"{url}/Admin/DeleteTopic", {"name": "orders", "colour": "red"}),
         ask(f"{url}/Admin/DeleteTopic", "{" * 100),
@@ -41,7 +41,7 @@ async def test_the_api_is_that_of_grpc_and_not_for_other_sites(api: Api) -> None
         ask(f"{url}/Admin/DeleteTopic", {"name": "orders"}, Host="evil.example"),
         ask(f"{url}/Admin/DeleteTopic", {"name": "orders"}, Content_Type="text/plain"),
     )
-    assert [(status, error["reason"]) for status, error in refusals] == [
+    assert [(status, error["reason"]) for status, error in rejections] == [
         (404, "UNKNOWN_TOPIC"), (400, "INVALID_ARGUMENT"), (400, "INVALID_ARGUMENT"), (501, "UNIMPLEMENTED"),
         (501, "UNIMPLEMENTED"), (403, "PERMISSION_DENIED"), (403, "PERMISSION_DENIED"), (403, "PERMISSION_DENIED"),
         (400, "INVALID_ARGUMENT"),

@@ -15,7 +15,7 @@ from raftmq.errors import TransactionAborted
 from raftmq.testing.history import launcher
 from tests.integration.clusters import end
 from tests.server.console.api import Api
-from tests.server.console.conftest import PATIENCE_MS, window
+from tests.server.console.conftest import TIMEOUT_MS, window
 from tests.server.console.visitor import HOSTILE, Visitor
 from tests.support.integration.logins import PASSWORD, Home, home
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.integration
 async def test_the_browser_has_no_page_of_its_own(chromium: str) -> None:
     """Every other test would wait for it."""
     async with async_playwright() as playwright:
-        browser = await playwright.chromium.connect_over_cdp(chromium, timeout=PATIENCE_MS)
+        browser = await playwright.chromium.connect_over_cdp(chromium, timeout=TIMEOUT_MS)
         assert [page.url for context in browser.contexts for page in context.pages if "127.0.0.1" not in page.url] == []
 
 

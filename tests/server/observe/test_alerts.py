@@ -16,7 +16,7 @@ def test_replicas_that_cannot_be_relied_on_are_counted_where_they_are() -> None:
         cluster.until(lambda: cluster.nodes[node].lose_tail(1))
         cluster.cut_off(node)
         cluster.nodes[node].boot()
-        cluster.until(lambda: cluster.nodes[node].assembly is not None)
+        cluster.until(lambda: cluster.nodes[node].node_core is not None)
         assert read(cluster, node, metrics.REPLICAS_SUSPECT) == 2, "it cannot know what it has forgotten"
         cluster.network.heal_all()
         cluster.until(lambda: read(cluster, node, metrics.REPLICAS_SUSPECT) == 0)

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from raftmq.node.interfaces import DiskLevel
-from raftmq.server.observe.health import SYNC_PATIENCE_S, NodeState, live, ready
+from raftmq.server.observe.health import SYNC_TIMEOUT_S, NodeState, live, ready
 
 WELL = NodeState(disk_open=True, formed=True, replicas_open=True, controller=2, serving=True)
 
@@ -53,9 +53,9 @@ def test_a_node_that_has_just_begun_says_all_that_is_missing() -> None:
         ),
         (replace(WELL, serving=False), "clients: not served yet"),
         (replace(WELL, stopping=True), "clients: the node is stopping"),
-        (replace(WELL, busy_s=SYNC_PATIENCE_S + 2), "writes: the disk has not answered for 12 s"),
+        (replace(WELL, busy_s=SYNC_TIMEOUT_S + 2), "writes: the disk has not answered for 12 s"),
         (
-            replace(WELL, busy_s=SYNC_PATIENCE_S + 2, stalled="there is no room left"),
+            replace(WELL, busy_s=SYNC_TIMEOUT_S + 2, stalled="there is no room left"),
             "writes: are held back: there is no room left, for 12 s",
         ),
     ],
@@ -77,7 +77,7 @@ def test_halted_replicas_are_told_with_what_to_do() -> None:
 
 
 def test_a_slow_sync_is_not_a_hanging_disk() -> None:
-    assert ready(replace(WELL, busy_s=SYNC_PATIENCE_S)).is_well
+    assert ready(replace(WELL, busy_s=SYNC_TIMEOUT_S)).is_well
 
 
 def test_a_node_whose_disk_failed_is_neither() -> None:

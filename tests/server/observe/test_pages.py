@@ -10,7 +10,7 @@ from aiohttp import web
 
 from raftmq.common.tls.node import NodeTls
 from raftmq.config import parse
-from raftmq.config.certificates import Folder, make
+from raftmq.config.certificates import CertificateDirectory, make
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.net.tls_sniffing import PlainTextClients
 from raftmq.server.observe.http import BODY_BYTES_MAX
@@ -32,7 +32,7 @@ async def test_health_checks_work_with_and_without_tls(tmp_path: Path) -> None:
     config = cluster.node(1)
     assert cluster.tls is not None
     assert config.tls_files is not None
-    make(Folder(cluster, cluster.tls))
+    make(CertificateDirectory(cluster, cluster.tls))
     security = NodeTls(config.tls_files, 1, "c", accepts_both=True)
     clients = PlainTextClients()
     pages = HttpPort(NodeParts(config, CallCounts(), security=security), plain_text=clients)

@@ -32,20 +32,20 @@ Told = Counter[tuple[str, ...]]
 """Values by the name without its prefix, and the labels behind topic and group."""
 
 
-LASTING: WeakKeyDictionary[NodeCore, Outcomes] = WeakKeyDictionary()
+OUTCOMES: WeakKeyDictionary[NodeCore, Outcomes] = WeakKeyDictionary()
 """As each process keeps them."""
 
 
 def assemblies(cluster: Cluster) -> list[NodeCore]:
-    return [node.assembly for node in cluster._cluster.nodes.values() if node.assembly is not None]
+    return [node.node_core for node in cluster._cluster.nodes.values() if node.node_core is not None]
 
 
 def told(cluster: Cluster) -> Told:
     """The sum over all nodes, as Prometheus would be asked for it."""
     sums: Told = Counter()
-    for assembly in assemblies(cluster):
+    for node_core in assemblies(cluster):
         readings = Readings()
-        queues.collect(readings, assembly, LASTING.setdefault(assembly, Outcomes()))
+        queues.collect(readings, node_core, OUTCOMES.setdefault(node_core, Outcomes()))
         for family in readings.families():
             for sample in family.samples:
                 labels = [sample.labels[name] for name in sample.labels if name not in ("topic", "group")]
@@ -59,8 +59,8 @@ def states(sums: Told) -> dict[str, int]:
 
 
 def replicas(cluster: Cluster) -> Iterator[QueueGroup]:
-    for assembly in assemblies(cluster):
-        for replica in assembly.replicas.groups.values():
+    for node_core in assemblies(cluster):
+        for replica in node_core.replicas.groups.values():
             if isinstance(replica.machine, PartitionMachine):
                 yield from replica.machine.queues.groups.values()
 

@@ -20,7 +20,7 @@ class Ledger(Coordinator):
         super().__init__()
         self._transactions = cluster.transactions
         self._pending: list[tuple[tuple[int, int], int]] = []
-        self.refusal: errors.RaftmqError | None = None
+        self.rejection: errors.RaftmqError | None = None
         self.before_commit: Callable[[], object] = lambda: None
 
     async def once(self, select: Any, request: Any, *, timeout_ms: int) -> Any:
@@ -31,8 +31,8 @@ class Ledger(Coordinator):
             return await super().once(select, request, timeout_ms=timeout_ms)
         self.before_commit()
         [one] = request.offsets
-        if self.refusal is not None:
-            refused = groups_pb2.RefusedOffset(topic=one.topic, error=grpc_status.to_message(self.refusal))
+        if self.rejection is not None:
+            refused = groups_pb2.RefusedOffset(topic=one.topic, error=grpc_status.to_message(self.rejection))
             return groups_pb2.CommitOffsetsResponse(refused=[refused])
         self._transactions.enlist(request.transaction)
         self._pending.append((self._transactions.expect(request.transaction), one.offset))

@@ -11,7 +11,7 @@ TIMEOUT_MS = 10_000
 def replace(cluster: Nodes, going: int, joined: int) -> None:
     """Drain `going`, whose vote on the metadata `joined` gets."""
     leader = cluster.leader()
-    cluster.do(leader, cluster.assembly(leader).operations.drain_node(NodeId(going), TIMEOUT_MS))
+    cluster.do(leader, cluster.node_core(leader).operations.drain_node(NodeId(going), TIMEOUT_MS))
 
     def votes() -> bool:
         voters = {voter.node for voter in cluster.group(cluster.leader()).node.membership.voters}
@@ -24,6 +24,6 @@ def lead(cluster: Nodes, wanted: int) -> bool:
     """Whether `wanted` leads the controller; else its leader is asked to hand over."""
     leader = cluster.leader()
     if leader != wanted:
-        cluster.assembly(leader).host.transfer(CONTROLLER_GROUP, NodeId(wanted))
+        cluster.node_core(leader).local_partitions.transfer(CONTROLLER_GROUP, NodeId(wanted))
         cluster.pass_time(1)
     return leader == wanted

@@ -14,7 +14,7 @@ TIMEOUT_MS = 10_000
 def ask(cluster: Nodes, method: str, *arguments: Any) -> OperationRecord:
     """Call a method of ``Operations`` on the controller's leader."""
     leader = cluster.leader()
-    return cluster.do(leader, getattr(cluster.assembly(leader).operations, method)(*arguments, TIMEOUT_MS))
+    return cluster.do(leader, getattr(cluster.node_core(leader).operations, method)(*arguments, TIMEOUT_MS))
 
 
 def move(cluster: Nodes, topic: TopicRecord, source: int, target: int) -> OperationRecord:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftmq.common.ids import NodeId
 from raftmq.core.metadata.image import OperationState
-from raftmq.node.controller.recovery import Plan
+from raftmq.node.controller.recovery import QuorumRecoveryPlan
 from tests.node.controller.nodes import Nodes
 
 TIMEOUT_MS = 10_000
@@ -31,19 +31,19 @@ def values(cluster: Nodes, topic: str = "orders") -> list[int]:
     return cluster.finish(process, work())
 
 
-def plan(cluster: Nodes, number: int) -> Plan:
-    return cluster.do(number, cluster.assembly(number).recovery.plan())[0]
+def plan(cluster: Nodes, number: int) -> QuorumRecoveryPlan:
+    return cluster.do(number, cluster.node_core(number).recovery.plan())[0]
 
 
-def recover(cluster: Nodes, number: int) -> Plan:
+def recover(cluster: Nodes, number: int) -> QuorumRecoveryPlan:
     made = plan(cluster, number)
     assert made.id
-    cluster.do(number, cluster.assembly(number).recovery.carry_out(made.id))
+    cluster.do(number, cluster.node_core(number).recovery.carry_out(made.id))
     return made
 
 
 def repair(cluster: Nodes, number: int) -> None:
     leader = cluster.leader()
-    operation = cluster.do(leader, cluster.assembly(leader).operations.repair_node(NodeId(number), TIMEOUT_MS))
+    operation = cluster.do(leader, cluster.node_core(leader).operations.repair_node(NodeId(number), TIMEOUT_MS))
     cluster.until(lambda: cluster.image(leader).operations[operation.id].is_over, 60)
     assert cluster.image(leader).operations[operation.id].state is OperationState.DONE

@@ -11,7 +11,7 @@ from tests.node.controller.nodes import Nodes
 
 async def ask(cluster: Nodes, node: int, method: str, request: Any) -> Any:
     context = CallContext.starting(50_000, NODE)
-    return await cluster.assembly(node).calls.call(f"/raftmq.v1.{method}", request, context)
+    return await cluster.node_core(node).dispatcher.call(f"/raftmq.v1.{method}", request, context)
 
 
 def call(cluster: Nodes, node: int, method: str, request: Any) -> Any:

@@ -51,7 +51,7 @@ class Cluster(Nodes):
     def change(self, name: str, change: Change) -> None:
         at = self.coordinator_of(name)
         leader = self.leader(at)
-        self.do(leader, self.assembly(leader).coordinator.change(at, name, change, 10_000))
+        self.do(leader, self.node_core(leader).coordinator.change(at, name, change, 10_000))
 
     def commit(self, name: str, offset: int) -> None:
         key = TopicPartition(self.topic.topic_id, 0)
@@ -60,13 +60,16 @@ class Cluster(Nodes):
 
     def produce(self, count: int, limit: DepthLimit = LIMIT) -> list[Ack]:
         lead = self.leader(GROUP)
-        host = self.assembly(lead).host
-        return [self.do(lead, append(host, GROUP, batch(b"v"), Acks.ALL, 2, 5_000, None, limit)) for _ in range(count)]
+        local_partitions = self.node_core(lead).local_partitions
+        return [
+            self.do(lead, append(local_partitions, GROUP, batch(b"v"), Acks.ALL, 2, 5_000, None, limit))
+            for _ in range(count)
+        ]
 
     def restraints(self) -> list[cluster_pb2.Restraint]:
         """What the partition's leader says of who holds producers back."""
         lead = self.leader(GROUP)
-        answer = self.do(lead, self.assembly(lead).calls.serve(DESCRIBE_CLUSTER, b"", 5_000, ANONYMOUS))
+        answer = self.do(lead, self.node_core(lead).dispatcher.serve(DESCRIBE_CLUSTER, b"", 5_000, ANONYMOUS))
         return list(cluster_pb2.DescribeClusterResponse.FromString(answer).view.restraints)
 
     def keep_for_all(self) -> None:
@@ -78,7 +81,7 @@ class Cluster(Nodes):
     def work_off(self) -> int:
         """How many messages the queue group had, and has acknowledged."""
         lead = self.leader(GROUP)
-        queues, group = self.assembly(lead).queues, next(iter(self.image(lead).queue_groups.values()))
+        queues, group = self.node_core(lead).queues, next(iter(self.image(lead).queue_groups.values()))
         received = self.do(lead, receive(queues, group))
         claims = tokens_of(received)
         self.do(lead, settle(queues, group, claims))
@@ -86,14 +89,14 @@ class Cluster(Nodes):
 
     def silence(self, coordinator: GroupId, monkeypatch: pytest.MonkeyPatch) -> None:
         """The leader of the topic can ask it no more."""
-        host = self.assembly(self.leader(GROUP)).host
-        asked = host.leader_of
-        monkeypatch.setattr(host, "leader_of", lambda group: None if group == coordinator else asked(group))
+        local_partitions = self.node_core(self.leader(GROUP)).local_partitions
+        asked = local_partitions.leader_of
+        monkeypatch.setattr(local_partitions, "leader_of", lambda group: None if group == coordinator else asked(group))
 
     def group_start(self) -> int:
         """Where a new group is told to begin."""
         lead = self.leader(GROUP)
-        return self.do(lead, self.assembly(lead).host.bounds(GROUP, 5_000)).group_start_offset
+        return self.do(lead, self.node_core(lead).local_partitions.bounds(GROUP, 5_000)).group_start_offset
 
     def log_start(self) -> int:
         return self.group(self.leader(GROUP), GROUP).machine.log_start_offset

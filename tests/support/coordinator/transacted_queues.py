@@ -38,7 +38,7 @@ class Queues(Cluster):
         """How many messages are in a state, and how many there are, as partition 0's leader tells it."""
         group = self.image(self.leader()).topics["orders"].partitions[0].group
         readings = Readings()
-        collect(readings, self.assembly(self.leader(group)), Outcomes())
+        collect(readings, self.node_core(self.leader(group)), Outcomes())
         found = {family.name: sum(sample.value for sample in family.samples) for family in readings.families()}
         return found["raftmq_queue_records"], found["raftmq_queue_offsets"]
 

@@ -29,9 +29,9 @@ class Cluster(Nodes):
             self.leader(partition.group)
 
     def call(self, method: str, request: Message, response: type[Any], node: NodeId | None = None) -> Any:
-        calls = self.assembly(self.leader() if node is None else node).calls
+        dispatcher = self.node_core(self.leader() if node is None else node).dispatcher
         name = f"/raftmq.v1.{method.replace('.', '/')}"
-        data = self.do(node or self.leader(), calls.serve(name, request.SerializeToString(), 20_000, ANONYMOUS))
+        data = self.do(node or self.leader(), dispatcher.serve(name, request.SerializeToString(), 20_000, ANONYMOUS))
         return response.FromString(data)
 
     def take_over(self, name: str = "billing", node: NodeId | None = None, **fields: Any) -> types_pb2.Transaction:

@@ -11,7 +11,7 @@ from raftmq.v1 import queue_pb2
 from tests.integration.workload import until
 
 GROUP = "workers"
-PATIENCE_MS = 60_000
+TIMEOUT_MS = 60_000
 LONG_MS = 3_600_000
 
 
@@ -31,7 +31,7 @@ async def fill(client: Client, name: str, values: Sequence[bytes]) -> None:
 async def ask(client: Client, name: str, method: str, request: Any) -> Any:
     """One call to the leader of the partition."""
     return await client._router.to_partition(
-        name, 0, lambda node: getattr(node.queue, method), request, timeout_ms=PATIENCE_MS
+        name, 0, lambda node: getattr(node.queue, method), request, timeout_ms=TIMEOUT_MS
     )
 
 

@@ -9,7 +9,7 @@ import pytest
 from grpc import aio
 
 
-async def refusal(call: Awaitable[object]) -> tuple[str, str, str]:
+async def rejection(call: Awaitable[object]) -> tuple[str, str, str]:
     """(code, reason, outcome) of a call that must fail."""
     with pytest.raises(aio.AioRpcError) as failed:
         await call

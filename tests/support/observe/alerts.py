@@ -11,7 +11,7 @@ from tests.node.controller.nodes import Nodes
 
 def read(cluster: Nodes, node: int, metric: Metric) -> float:
     """The sum over all series of a metric."""
-    observed = NodeParts(cluster.nodes[node].config, CallCounts(), assembly=cluster.assembly(node))
+    observed = NodeParts(cluster.nodes[node].config, CallCounts(), node_core=cluster.node_core(node))
     family = next(family for family in collect(observed).families() if f"{family.name}_total" == metric.name
                   or family.name == metric.name)  # fmt: skip
     return sum(sample.value for sample in family.samples)

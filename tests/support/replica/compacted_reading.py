@@ -48,9 +48,9 @@ class Table(Partition):
         """Whether all that can be is compacted, on every node."""
         groups = [self.group(number, GROUP) for number in self.nodes]
         return all(
-            group.folding.base is not None
-            and group.folding.base.before == group.machine.next_offset
-            and not group.folding.is_due(group)
+            group.compaction_state.segment is not None
+            and group.compaction_state.segment.before == group.machine.next_offset
+            and not group.compaction_state.is_due(group)
             for group in groups
         )
 

@@ -7,10 +7,10 @@ from random import Random
 from raftmq.common.ids import NodeId, Offset, ProducerId, Term, Tick
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.transactions import is_seen
-from raftmq.core.records.base import BaseRow
+from raftmq.core.records.base import SegmentRow
 from raftmq.core.records.batch import check_batch, decode_records, in_transaction, make_batch
 from raftmq.errors import RaftmqError
-from raftmq.node.replica.compaction.segment import read_base, read_records
+from raftmq.node.replica.compaction.segment import read_records, read_segment
 from raftmq.node.replica.leader.append import Ack, Acks, AppendRequest, PendingAppend, TopicLimits
 from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.v1 import types_pb2
@@ -86,10 +86,10 @@ class Table:
             offset = part.next_offset
         return found
 
-    def check(self, number: int) -> BaseRow | None:
+    def check(self, number: int) -> SegmentRow | None:
         """Readers of a node find what was written, at its offset, and the newest of each key. Returns its base."""
         group, store = self.world.group(number), self.world.nodes[NodeId(number)].store
-        held = read_base(store, group.generation)
+        held = read_segment(store, group.generation)
         before, deletions = (held.before, held.deletions_before) if held is not None else (Offset(0), Offset(0))
         newest = {key: offset for offset, (key, _) in sorted(self.written.items()) if offset < before}
         assert self.read(number) == {
@@ -103,7 +103,7 @@ class Table:
 def settled(world: World) -> bool:
     """All replicas have done what they were told."""
     groups = [world.group(number) for number, node in world.nodes.items() if node.up]
-    return world.equal() and not any(group.folding.is_due(group) for group in groups)
+    return world.equal() and not any(group.compaction_state.is_due(group) for group in groups)
 
 
 def fill(table: Table, leader: int, rng: Random, batches: int, keys: int = 20) -> None:

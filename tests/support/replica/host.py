@@ -31,7 +31,7 @@ class Partition(Nodes):
         return self.leader(GROUP)
 
     def host(self, number: int) -> LocalPartitions:
-        return self.assembly(number).host
+        return self.node_core(number).local_partitions
 
     def produce(
         self, number: int, *values: bytes, acks: Acks = Acks.ALL, timeout_ms: int = 5_000, min_in_sync: int = 2
@@ -62,7 +62,7 @@ class Partition(Nodes):
             self.nodes[other].speed.hung = hung
 
     def watches(self, number: int) -> int:
-        return len(self.assembly(number).replicas.barriers._watches.get(GROUP, {}))
+        return len(self.node_core(number).replicas.barriers._watches.get(GROUP, {}))
 
     def delete_topic(self) -> None:
         controller = self.leader()

@@ -16,15 +16,15 @@ def left_behind(seed: int = 1, batches: int = 60) -> tuple[World, int, int]:
     leader = world.elect()
     fill(world, leader, 5)
     world.run(1_000)
-    away = next(n for n in (1, 2, 3) if n != leader)
-    world.crash(away)
+    down = next(n for n in (1, 2, 3) if n != leader)
+    world.crash(down)
     world.run(WAITED_FOR)
     world.retain(Retention(size_bytes=20 * BATCH))
     fill(world, leader, batches)
     world.run(2 * TRIM_INTERVAL)
     leader = world.elect()
     assert world.group(leader).row.raft_start > 20
-    return world, leader, away
+    return world, leader, down
 
 
 def generations(world: World, number: int) -> set[int]:

@@ -8,9 +8,9 @@ from hyperframe import frame as frames
 
 from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.transport.wire import headers
-from raftmq.node.transport.wire.asking import Dialled
+from raftmq.node.transport.wire.asking import OutboundConnection
 from raftmq.node.transport.wire.connection import PREFACE, Pings
-from raftmq.node.transport.wire.serving import Accepted, Answering
+from raftmq.node.transport.wire.serving import InboundCall, InboundConnection
 
 REQUEST = [(":method", "POST"), (":scheme", "http"), (":path", "/a/B"), (":authority", "x")]
 GREETING = PREFACE + frames.SettingsFrame(0).serialize()
@@ -43,7 +43,7 @@ class Wire:
     def abort(self): ...
 
 
-class Echo(Answering):
+class Echo(InboundCall):
     def on_message(self, message):
         self.arrived()
         self.answer(message)
@@ -53,11 +53,13 @@ class Echo(Answering):
 
 
 def echoing() -> Wire:
-    return Wire(Accepted("test", lambda connection, number, method: Echo(connection, number, method, CallCounts())))
+    return Wire(
+        InboundConnection("test", lambda connection, number, method: Echo(connection, number, method, CallCounts()))
+    )
 
 
 def dialled(pings=Pings(60, 2)) -> Wire:  # noqa: B008
-    wire = Wire(Dialled("x", pings))
+    wire = Wire(OutboundConnection("x", pings))
     wire.connection.data_received(frames.SettingsFrame(0).serialize())
     return wire
 

@@ -18,7 +18,7 @@ from raftmq.node.transport import calls
 from raftmq.node.transport.server import PeerServer
 from raftmq.testing.chaos import wrapped
 from raftmq.testing.chaos.frames import Count, Frames, Order
-from raftmq.testing.chaos.wrapped import Disturbed
+from raftmq.testing.chaos.wrapped import FaultyReceiver
 
 
 class Heard:
@@ -57,8 +57,8 @@ def heard() -> Heard:
 
 
 @pytest.fixture
-def layer(cells: Frames, heard: Heard) -> Disturbed:
-    return Disturbed(heard, cells, random.Random(1))
+def layer(cells: Frames, heard: Heard) -> FaultyReceiver:
+    return FaultyReceiver(heard, cells, random.Random(1))
 
 
 async def until(heard: Heard, count: int) -> None:
@@ -74,7 +74,7 @@ async def end(*tasks: asyncio.Future[Any]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def test_without_orders_all_is_handed_on_at_once(layer: Disturbed, heard: Heard, cells: Frames) -> None:
+def test_without_orders_all_is_handed_on_at_once(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
     for number in range(5):
         layer.on_frame(peer(2), frame(number))
     assert heard.numbers == [0, 1, 2, 3, 4]
@@ -82,13 +82,13 @@ def test_without_orders_all_is_handed_on_at_once(layer: Disturbed, heard: Heard,
     assert not any(cells[count] for count in Count if count is not Count.ARRIVED)
 
 
-def test_ups_and_ends_of_streams_pass(layer: Disturbed, heard: Heard) -> None:
+def test_ups_and_ends_of_streams_pass(layer: FaultyReceiver, heard: Heard) -> None:
     layer.on_peer_up(NodeId(2), Channel.RAFT)
     layer.on_peer_lost(NodeId(2), BootCount(1))
     assert heard.numbers == [-1, -2]
 
 
-def test_a_node_that_is_not_to_be_heard_is_not(layer: Disturbed, heard: Heard, cells: Frames) -> None:
+def test_a_node_that_is_not_to_be_heard_is_not(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
     cells.mark(Order.DROP_FROM, [2], True)
     layer.on_frame(peer(2), frame(1))
     layer.on_frame(peer(3), frame(2))
@@ -98,7 +98,9 @@ def test_a_node_that_is_not_to_be_heard_is_not(layer: Disturbed, heard: Heard, c
     assert cells[Count.DROPPED] == 1
 
 
-async def test_what_is_held_is_delivered_in_order_afterwards(layer: Disturbed, heard: Heard, cells: Frames) -> None:
+async def test_what_is_held_is_delivered_in_order_afterwards(
+    layer: FaultyReceiver, heard: Heard, cells: Frames
+) -> None:
     cells.mark(Order.HOLD_FROM, [2, 3], True)
     layer.on_frame(peer(2), frame(1))
     layer.on_frame(peer(3), frame(2))
@@ -113,7 +115,7 @@ async def test_what_is_held_is_delivered_in_order_afterwards(layer: Disturbed, h
     assert cells[Count.HELD] == 3
 
 
-async def test_what_is_late_keeps_its_order(layer: Disturbed, heard: Heard, cells: Frames) -> None:
+async def test_what_is_late_keeps_its_order(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
     cells[Order.DELAY_MS] = 5
     cells.mark(Order.DELAY_FROM, [2], True)
     for number in range(10):
@@ -124,7 +126,7 @@ async def test_what_is_late_keeps_its_order(layer: Disturbed, heard: Heard, cell
     assert cells[Count.DELAYED] == 10
 
 
-async def test_frames_come_twice(layer: Disturbed, heard: Heard, cells: Frames) -> None:
+async def test_frames_come_twice(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
     cells[Order.DUPLICATE] = 1000
     for number in range(10):
         layer.on_frame(peer(2), frame(number))
@@ -133,7 +135,7 @@ async def test_frames_come_twice(layer: Disturbed, heard: Heard, cells: Frames) 
     assert cells[Count.DUPLICATED] == 10
 
 
-async def test_frames_come_out_of_order(layer: Disturbed, heard: Heard, cells: Frames) -> None:
+async def test_frames_come_out_of_order(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
     cells[Order.REORDER] = 500
     for number in range(40):
         layer.on_frame(peer(2), frame(number))
@@ -143,7 +145,7 @@ async def test_frames_come_out_of_order(layer: Disturbed, heard: Heard, cells: F
     assert 0 < cells[Count.REORDERED] < 40
 
 
-async def test_frames_come_again_long_after(layer: Disturbed, heard: Heard, cells: Frames) -> None:
+async def test_frames_come_again_long_after(layer: FaultyReceiver, heard: Heard, cells: Frames) -> None:
     for number in range(10):
         layer.on_frame(peer(2), frame(number))
     cells[Order.REPLAY] = 1000
@@ -153,14 +155,16 @@ async def test_frames_come_again_long_after(layer: Disturbed, heard: Heard, cell
     assert cells[Count.REPLAYED] == 1
 
 
-async def test_nothing_comes_again_of_a_process_that_is_over(layer: Disturbed, heard: Heard, cells: Frames) -> None:
+async def test_nothing_comes_again_of_a_process_that_is_over(
+    layer: FaultyReceiver, heard: Heard, cells: Frames
+) -> None:
     layer.on_frame(peer(2, boot=1), frame(0))
     cells[Order.REPLAY] = 1000
     layer.on_frame(peer(2, boot=2), frame(1))
     assert cells[Count.REPLAYED] == 0
 
 
-async def test_calls_of_a_node_that_is_not_heard_get_no_answer(layer: Disturbed, cells: Frames) -> None:
+async def test_calls_of_a_node_that_is_not_heard_get_no_answer(layer: FaultyReceiver, cells: Frames) -> None:
     asked: list[int] = []
 
     async def answer(request: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
@@ -201,7 +205,7 @@ def test_the_layer_is_put_around_the_receiver_of_a_peer_listener(
     PeerServer("127.0.0.1:0", peer(1), "c", heard, nobody, nobody, nothing)
     address, _, _, receiver, forward, identify, snapshot = given
     assert address == "127.0.0.1:0"
-    assert isinstance(receiver, Disturbed)
+    assert isinstance(receiver, FaultyReceiver)
     assert forward is not nobody
     assert identify is not nobody
     assert snapshot is nothing

@@ -18,7 +18,7 @@ from raftmq.node.replica import replica
 from raftmq.node.storage.memory import MemoryStore
 from raftmq.node.storage.rocks import RocksStore
 from raftmq.testing.chaos.frames import Count, Frames, Order, Write
-from raftmq.testing.chaos.wrapped import Deadly, group_of
+from raftmq.testing.chaos.wrapped import CrashInjector, group_of
 from tests.node.storage.build import GENERATION, GROUP, MEMBERS, NODE, mixed_log, put, put_row, replica_id, row
 
 OLD = row()
@@ -83,7 +83,7 @@ class Node:
         self.store = MemoryStore(node=NODE, store_id=StoreId(7))
         self.store.write([PutReplica(OLD)])
         self.synced = 0
-        self._layer = Deadly(cells, end)
+        self._layer = CrashInjector(cells, end)
 
     def write(self, *ops: WriteOp) -> None:
         self._layer.write(self.store, ops, lambda: self.store.write(ops))

@@ -8,8 +8,8 @@ import pytest
 from raftmq.testing.sim.exhaustive import Happens, cancel, crash_points, die, install_points, link_graphs, moves
 from raftmq.testing.sim.world.network import Cut
 
-PATIENTLY = (pytest.mark.slow, pytest.mark.timeout(0))
-WHOLE = pytest.param(1, marks=PATIENTLY, id="whole")
+SLOW_MARKS = (pytest.mark.slow, pytest.mark.timeout(0))
+WHOLE = pytest.param(1, marks=SLOW_MARKS, id="whole")
 
 
 @pytest.mark.parametrize("every", [16, WHOLE])
@@ -34,8 +34,8 @@ def test_a_node_may_crash_at_any_turn(node: int, power: bool, every: int) -> Non
     [
         pytest.param(1, 190, id="sender"),
         pytest.param(3, 80, id="installer"),
-        pytest.param(1, 1, marks=PATIENTLY, id="sender, whole"),
-        pytest.param(3, 1, marks=PATIENTLY, id="installer, whole"),
+        pytest.param(1, 1, marks=SLOW_MARKS, id="sender, whole"),
+        pytest.param(3, 1, marks=SLOW_MARKS, id="installer, whole"),
     ],
 )
 def test_a_node_may_crash_at_any_turn_while_a_snapshot_is_installed(node: int, every: int) -> None:

@@ -21,9 +21,9 @@ async def place_orders(client: Client, partitions: int, count: int = 1) -> None:
 
 def terms(cluster: SimCluster, leader: int) -> dict[int, int]:
     """Of all groups that a node leads."""
-    assembly = cluster.nodes[leader].assembly
-    assert assembly is not None
-    return {number: group.node.term for number, group in assembly.replicas.groups.items() if group.can_serve()}
+    node_core = cluster.nodes[leader].node_core
+    assert node_core is not None
+    return {number: group.node.term for number, group in node_core.replicas.groups.items() if group.can_serve()}
 
 
 def test_partitions_take_records_while_the_controller_has_no_quorum() -> None:
@@ -31,7 +31,7 @@ def test_partitions_take_records_while_the_controller_has_no_quorum() -> None:
     with Cluster(nodes=5, seed=3) as cluster:
         cluster.create_topic("orders")
         simulated = cluster._cluster
-        image = simulated.nodes[1].assembly.controller.image  # type: ignore[union-attr]
+        image = simulated.nodes[1].node_core.controller.image  # type: ignore[union-attr]
         (partition,) = image.topics["orders"].partitions
         held_by = [int(replica.node) for replica in partition.replicas]
         cluster.pass_time(2)  # every node has ids for new producers in stock

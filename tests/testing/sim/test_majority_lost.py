@@ -44,7 +44,7 @@ def repair(cluster: Nodes, number: int) -> None:
     node.boot()
     cluster.until(lambda: "repair-node" in cluster.process(number).waiting_for)
     leader = cluster.leader()
-    operation = cluster.do(leader, cluster.assembly(leader).operations.repair_node(NodeId(number), TIMEOUT_MS))
+    operation = cluster.do(leader, cluster.node_core(leader).operations.repair_node(NodeId(number), TIMEOUT_MS))
     cluster.until(lambda: cluster.image(leader).operations[operation.id].is_over, 60)
 
 
@@ -66,7 +66,7 @@ def test_what_was_left_and_committed_is_there_and_replicas_agree(seed: int, coun
         cluster.pass_time(3)
         cluster.checker.mute()  # what only the lost ones had committed may be gone: that is what it looks for
         known = [(one, known_committed(cluster, number, one)) for number in left for one in (CONTROLLER_GROUP, group)]
-        recovery = cluster.assembly(left[0]).recovery
+        recovery = cluster.node_core(left[0]).recovery
         plan, _ = cluster.do(left[0], recovery.plan())
         assert {disk.node for disk in plan.given_up} == set(lost)
         cluster.do(left[0], recovery.carry_out(plan.id))
@@ -76,4 +76,4 @@ def test_what_was_left_and_committed_is_there_and_replicas_agree(seed: int, coun
             repair(cluster, number)
         for one in (CONTROLLER_GROUP, group):
             cluster.until(lambda one=one: len({cluster.group(n, one).end_chain for n in cluster.nodes}) == 1)  # type: ignore[misc]
-        cluster.until(lambda: len(cluster.assembly(cluster.leader()).host.in_sync(group)) == count)
+        cluster.until(lambda: len(cluster.node_core(cluster.leader()).local_partitions.in_sync(group)) == count)

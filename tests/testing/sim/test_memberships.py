@@ -29,13 +29,13 @@ GROUP = GroupPlan(
 
 def crowded(seed: int) -> Plan:
     """Three nodes, one of which or another is always away, and members that come, go and sleep."""
-    away = [
+    down = [
         Step(200_000 + number * 400_000, ("isolate", "kill", "power")[number % 3], 300_000, (seed + number, number, 0))
         for number in range(8)
     ]
     small = small_plan(seed)
     producers = [replace(small.producers[0], topic="t0", partitions=4, pause_ms=50.0)]
-    return replace(small, topics={"t0": 4}, producers=producers, safety=4 * SECOND, group=GROUP, steps=away)
+    return replace(small, topics={"t0": 4}, producers=producers, safety=4 * SECOND, group=GROUP, steps=down)
 
 
 def run(seed: int) -> Result:

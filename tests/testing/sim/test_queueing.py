@@ -58,7 +58,7 @@ def dense(seed: int, **settings: Any) -> Plan:
     """Three workers of one ordered group, operators who seek, redrive and pause, and leaders that come and go."""
     queue = QueuePlan(
         topic="t0", group="q0", settings=replace(SETTINGS, **settings), workers=3, prefetch=4, hands=2, work_ms=20.0,
-        session_ms=400, patience_ms=300, tending=TENDING, keys=4, special=0.2,
+        session_ms=400, timeout_ms=300, tending=TENDING, keys=4, special=0.2,
     )  # fmt: skip
     plan = small_plan(seed)
     steps = [

@@ -58,7 +58,7 @@ def test_another_topic_of_the_name_is_read_from_its_start(partitions: int, pause
         reading.cancel()
 
 
-async def make_anew(client: Client) -> None:
+async def recreate(client: Client) -> None:
     async with client:
         await client.admin.delete_topic("orders")
         await client.admin.create_topic("orders")
@@ -82,7 +82,7 @@ def test_a_producer_goes_on_with_a_topic_made_anew() -> None:
         async def produce(client: Client) -> None:
             async with client, client.producer("orders") as producer:
                 await asyncio.gather(*(producer.send(b"old") for _ in range(3)))
-                await cluster.spawn(make_anew(cluster.client()))
+                await cluster.spawn(recreate(cluster.client()))
                 for number in range(3):
                     await producer.send(b"%d" % number)
 
@@ -98,7 +98,7 @@ def test_a_record_of_the_deleted_topic_cannot_be_committed() -> None:
         async with client:
             async with client.consumer("orders", group="billing", commit="manual") as consumer:
                 old = await anext(aiter(consumer))
-                await cluster.spawn(make_anew(cluster.client()))
+                await cluster.spawn(recreate(cluster.client()))
                 await cluster.spawn(place_orders(cluster.client(), 0, b"new", NEW))
                 new = await anext(aiter(consumer))
                 assert (old.value, new.value) == (b"old 0", b"new 0")
@@ -121,7 +121,7 @@ def test_a_transactional_batch_that_waited_while_its_topic_was_deleted_is_refuse
         cluster.create_topic("orders")
         (node,) = cluster._cluster.assemblies
         partition = TopicPartition(node.view.topic("orders").topic_id, PartitionId(0))
-        cluster.run(make_anew(cluster.client()))
+        cluster.run(recreate(cluster.client()))
         transaction = types_pb2.Transaction(id="till", producer_id=1)
         with pytest.raises(UnknownTopic):
             cluster.run(node.view.transactions.enlist(transaction, [partition], [], 1_000))

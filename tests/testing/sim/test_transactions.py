@@ -27,13 +27,13 @@ USING = TransactionPlan(
         UserLife("id-2", 500_000, 1_400_000, "kill"),
     ),
 )  # fmt: skip
-AWAY = ("kill", "isolate", "power", "transfer", "deposed")
+DOWN = ("kill", "isolate", "power", "transfer", "deposed")
 
 
 def crowded(seed: int) -> Plan:
     """Three nodes, one of which or another is always away, and users who come, die, sleep and fight."""
     steps = [
-        Step(150_000 + number * 350_000, AWAY[(seed + number) % len(AWAY)], 300_000, (seed * 7 + number, number, 0))
+        Step(150_000 + number * 350_000, DOWN[(seed + number) % len(DOWN)], 300_000, (seed * 7 + number, number, 0))
         for number in range(5)
     ]
     steps += [Step(at, "orphaned_end", seed * 20_000, (seed, 0, 0)) for at in (100_000, 600_000, 1_700_000)]
@@ -64,7 +64,7 @@ def test_transactions_are_whole_whoever_dies_and_none_stays_open() -> None:
 def billing(seed: int) -> Plan:
     """Users who bill, one of whom keeps its epoch, while ends come late and a node is away."""
     lives = UserLife("id-0", 0, SECOND, "stay", keeps_epoch=True), UserLife("id-1", 0, SECOND // 2, "kill")
-    steps = [Step(0, "late_ends", 60_000, (seed, 0, 0)), Step(600_000, AWAY[seed % len(AWAY)], 200_000, (seed, 1, 0))]
+    steps = [Step(0, "late_ends", 60_000, (seed, 0, 0)), Step(600_000, DOWN[seed % len(DOWN)], 200_000, (seed, 1, 0))]
     using = replace(USING, lives=lives, lease_ms=200, commits=0.6)
     return replace(crowded(seed), safety=SECOND, transactions=using, steps=steps)
 

@@ -307,7 +307,7 @@ class QueueCommand:
 # -- answers -----------------------------------------------------------------------------------------------------------
 
 
-class Refusal(IntEnum):
+class RejectReason(IntEnum):
     UNKNOWN_GROUP = 1
     STALE = 2
     LEASE_EXPIRED = 3
@@ -319,8 +319,8 @@ class Refusal(IntEnum):
 
 
 @frozen
-class Refused:
-    reason: Refusal
+class Rejected:
+    reason: RejectReason
 
 
 @frozen
@@ -414,5 +414,5 @@ class Swept:
     """Otherwise the same op once more takes further ones."""
 
 
-QueueAnswer = Done | Refused | Granted | Settled | Extended | Retimed | Sought | Redriven | Overflowed | Swept
+QueueAnswer = Done | Rejected | Granted | Settled | Extended | Retimed | Sought | Redriven | Overflowed | Swept
 DONE = Done()

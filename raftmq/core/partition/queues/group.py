@@ -25,7 +25,7 @@ from raftmq.core.partition.queues.index import Dispatch, KeyQueues, Schedule
 from raftmq.core.partition.queues.leases import Breaker, Lease, Leases, Rate, TokenBucket
 from raftmq.core.partition.queues.offset_set import WIDTH as PAGE
 from raftmq.core.partition.queues.offset_set import OffsetSet, StoredOffsetSet, members
-from raftmq.core.partition.queues.records import SHIFT, WIDTH, Held, Parked, ParkedRecord, ProcessedKeys, Records
+from raftmq.core.partition.queues.records import SHIFT, WIDTH, HeldRecords, Parked, ParkedRecord, ProcessedKeys, Records
 from raftmq.core.partition.queues.settings import Ordering, QueueSettings
 
 
@@ -96,7 +96,7 @@ class Now(NamedTuple):
 class QueueGroup:
     """States and moves. ``ops`` decides which moves an op causes; ``rows`` stores the group."""
 
-    def __init__(self, settings: QueueSettings, start: int, held: Held) -> None:
+    def __init__(self, settings: QueueSettings, start: int, held: HeldRecords) -> None:
         self.settings = settings
         self.start = start
         """Where the group's state began."""

@@ -9,10 +9,18 @@ from typing import NamedTuple
 from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
 from raftmq.core.partition.queues import commands, ops, rows
 from raftmq.core.partition.queues.checks import check_group, check_numbers
-from raftmq.core.partition.queues.commands import DONE, QueueAnswer, QueueCommand, QueueOp, Refusal, Refused, Settle
+from raftmq.core.partition.queues.commands import (
+    DONE,
+    QueueAnswer,
+    QueueCommand,
+    QueueOp,
+    Rejected,
+    RejectReason,
+    Settle,
+)
 from raftmq.core.partition.queues.group import GroupCounts, Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import Breaker
-from raftmq.core.partition.queues.records import Held
+from raftmq.core.partition.queues.records import HeldRecords
 from raftmq.core.partition.queues.settings import QueueRetention
 from raftmq.core.records.state import StateKind
 
@@ -20,8 +28,8 @@ DUE_MAX = 5_000
 """Changes by time alone that one entry applies, or one lease more: every replica does them in one step. The others
 follow with the next entries, which the leader proposes. Never change it: all replicas must stop at the same record."""
 _ALL = 1 << 62
-UNKNOWN_GROUP = Refused(Refusal.UNKNOWN_GROUP)
-FENCED = Refused(Refusal.FENCED)
+UNKNOWN_GROUP = Rejected(RejectReason.UNKNOWN_GROUP)
+FENCED = Rejected(RejectReason.FENCED)
 Joins = Callable[[commands.Reserve], bool]
 
 
@@ -52,7 +60,7 @@ class Queues:
 
     def __init__(self) -> None:
         self.groups: dict[QueueId, QueueGroup] = {}
-        self.held = Held()
+        self.held = HeldRecords()
         self._changed: set[QueueId] = set()
         self._gone: dict[tuple[StateKind, bytes], None] = {}
         """Rows of groups that were removed, nearly in order: a million of them are much cheaper to sort so."""
@@ -274,7 +282,7 @@ class Queues:
             self._remove(op.group, group)
             return DONE
         answer = self._apply_to(group, op, now, bounds)
-        if not isinstance(answer, Refused):
+        if not isinstance(answer, Rejected):
             self._changed.add(op.group)
         return answer
 
@@ -321,17 +329,21 @@ class Queues:
     def _seek(self, op: commands.Seek, group: QueueGroup, bounds: Bounds) -> QueueAnswer:
         offset = Offset(max(bounds.log_start, min(op.offset, bounds.committed)))
         self._remove(op.group, group)
-        anew = QueueGroup(group.settings, offset, self.held)
-        anew.next_lease, anew.counters = group.next_lease, group.counters
-        anew.counters[QueueCounter.HIDDEN] = 0
-        anew.drain, anew.breaker, anew.dispatch.cursor = group.drain, group.breaker, group.dispatch.cursor
-        anew.processed.total = group.processed.total
-        self.groups[op.group] = anew
+        recreated = QueueGroup(group.settings, offset, self.held)
+        recreated.next_lease, recreated.counters = group.next_lease, group.counters
+        recreated.counters[QueueCounter.HIDDEN] = 0
+        recreated.drain, recreated.breaker, recreated.dispatch.cursor = (
+            group.drain,
+            group.breaker,
+            group.dispatch.cursor,
+        )
+        recreated.processed.total = group.processed.total
+        self.groups[op.group] = recreated
         return commands.Sought(offset)
 
     def _hold(self, op: commands.Hold, bounds: Bounds) -> QueueAnswer:
         if op.offset < bounds.log_start or op.offset in self.held or not self._is_open(op.offset):
-            return Refused(Refusal.NOT_NEEDED)
+            return Rejected(RejectReason.NOT_NEEDED)
         self.held.put(op.offset, op.record)
         return DONE
 
@@ -359,7 +371,7 @@ class Queues:
         return min([group.frontier, *lowest])
 
 
-def _first_not_held(offsets: Iterable[int], below: int, most: int, held: Held) -> Iterator[int]:
+def _first_not_held(offsets: Iterable[int], below: int, most: int, held: HeldRecords) -> Iterator[int]:
     count = 0
     for offset in offsets:
         if offset >= below or count == most:

@@ -9,7 +9,7 @@ from itertools import islice, zip_longest
 
 from raftmq.common.ids import LeaseId, Offset, ProducerId
 from raftmq.core.partition.queues import commands
-from raftmq.core.partition.queues.commands import DONE, Cause, Done, Refusal, Refused, SettleKind, Status
+from raftmq.core.partition.queues.commands import DONE, Cause, Done, Rejected, RejectReason, SettleKind, Status
 from raftmq.core.partition.queues.group import Now, QueueCounter, QueueGroup
 from raftmq.core.partition.queues.leases import RESERVED, Lease
 from raftmq.core.partition.queues.settings import TIMED_RULES, AtEnd
@@ -27,10 +27,10 @@ SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 2_000
 _EMPTY = commands.Granted(LeaseId(0), 0, (), {})
 
 
-def configure(group: QueueGroup, op: commands.Configure, now: Now) -> Done | Refused:
+def configure(group: QueueGroup, op: commands.Configure, now: Now) -> Done | Rejected:
     before = group.settings
     if op.settings.age <= before.age:
-        return Refused(Refusal.STALE)
+        return Rejected(RejectReason.STALE)
     group.settings = op.settings
     group.processed.trim(op.settings.processed_keys_max)
     if (before.ordering, before.is_fair) != (op.settings.ordering, op.settings.is_fair):
@@ -38,9 +38,9 @@ def configure(group: QueueGroup, op: commands.Configure, now: Now) -> Done | Ref
     return DONE
 
 
-def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now) -> Done | Refused:
+def enqueue(group: QueueGroup, op: commands.Enqueue, committed: Offset, now: Now) -> Done | Rejected:
     if op.first != group.frontier or op.next > committed:
-        return Refused(Refusal.STALE)
+        return Rejected(RejectReason.STALE)
     group.frontier = op.next
     group.open.add_range(op.first, op.next)
     if op.hidden:
@@ -323,10 +323,10 @@ def expire(group: QueueGroup, now: Now, most: int) -> int:
     return count
 
 
-def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extended | Refused:
+def extend(group: QueueGroup, op: commands.Extend, now: Now) -> commands.Extended | Rejected:
     lease = group.leases.named(op.lease, op.secret, now.log_tick)
     if lease is None or not lease.outstanding:
-        return Refused(Refusal.LEASE_EXPIRED)
+        return Rejected(RejectReason.LEASE_EXPIRED)
     deadline = max(lease.deadline, now.log_tick + op.lease_ms)
     if deadline > lease.deadline:
         group.leases.extend(op.lease, lease, deadline)
@@ -387,14 +387,14 @@ def routed(group: QueueGroup, op: commands.Routed) -> Done:
     return DONE
 
 
-def cancel(group: QueueGroup, op: commands.Cancel, now: Now) -> Done | Refused:
+def cancel(group: QueueGroup, op: commands.Cancel, now: Now) -> Done | Rejected:
     """Close a record that waits for its `deliver_at`; not one that waits for a retry, which has been delivered."""
     if op.offset >= group.frontier:
-        return Refused(Refusal.UNKNOWN_RECORD)
+        return Rejected(RejectReason.UNKNOWN_RECORD)
     due = group.records.due[op.offset]
     is_scheduled = not due & 1 and due >> 1 > now.wall_ms
     if not is_scheduled or not group.close_idle(op.offset, QueueCounter.CANCELLED, now):
-        return Refused(Refusal.NOT_WAITING)
+        return Rejected(RejectReason.NOT_WAITING)
     return DONE
 
 

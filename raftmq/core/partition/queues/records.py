@@ -301,7 +301,7 @@ class ProcessedKeys:
 # -- held records ------------------------------------------------------------------------------------------------------
 
 
-class Held:
+class HeldRecords:
     """By offset; the queue groups of a partition share them."""
 
     def __init__(self) -> None:

@@ -24,7 +24,7 @@ from raftmq.core.partition.queues.group import QueueCounter, QueueGroup
 from raftmq.core.partition.queues.index import Moment
 from raftmq.core.partition.queues.leases import Breaker, Lease, TokenBucket, to_bytes
 from raftmq.core.partition.queues.offset_set import WIDTH
-from raftmq.core.partition.queues.records import Held, ProcessedKeys
+from raftmq.core.partition.queues.records import HeldRecords, ProcessedKeys
 from raftmq.core.partition.queues.settings import QueueSettings
 from raftmq.core.records.state import StateKind
 from raftmq.internal.v1 import queues_pb2
@@ -97,7 +97,7 @@ def held_key(offset: int) -> bytes:
     return _GROUP_KEY.pack(offset)
 
 
-def restore_group(value: bytes, held: Held) -> QueueGroup:
+def restore_group(value: bytes, held: HeldRecords) -> QueueGroup:
     """The group of a QUEUE_GROUP row, without records and leases. Raises ValueError, DecodeError."""
     row = queues_pb2.QueueGroupRow.FromString(value)
     group = QueueGroup(QueueSettings.from_proto(row.settings), row.start, held)

@@ -39,13 +39,15 @@ class CallContext:
     """Who is asking. Without a default: a call that forgot its caller would be anybody's."""
     forwarded: bool = False
     """The call came from another node, which is the one hop it may take."""
-    patient: bool = True
+    wait_for_leader: bool = True
     """It may wait for a leader. One that others stand behind must not: they would overtake it."""
 
     @classmethod
-    def starting(cls, work_ms: int, caller: Caller, *, forwarded: bool = False, patient: bool = True) -> CallContext:
+    def starting(
+        cls, work_ms: int, caller: Caller, *, forwarded: bool = False, wait_for_leader: bool = True
+    ) -> CallContext:
         """A call that begins now and may work for `work_ms`."""
-        return cls(asyncio.get_running_loop().time() + work_ms / 1000, caller, forwarded, patient)
+        return cls(asyncio.get_running_loop().time() + work_ms / 1000, caller, forwarded, wait_for_leader)
 
     @property
     def remaining_ms(self) -> int:
@@ -63,7 +65,9 @@ class CallContext:
     def narrowed(self, limit_ms: int) -> CallContext:
         """The same call, which may now take at most `limit_ms` more."""
         latest = asyncio.get_running_loop().time() + limit_ms / 1000
-        return self if latest >= self.deadline else CallContext(latest, self.caller, self.forwarded, self.patient)
+        return (
+            self if latest >= self.deadline else CallContext(latest, self.caller, self.forwarded, self.wait_for_leader)
+        )
 
 
 LEADER_WAIT_MS = 5_000

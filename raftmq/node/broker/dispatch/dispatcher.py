@@ -79,8 +79,8 @@ class CallDispatcher:
 
     def __init__(
         self,
-        host: LocalPartitions,
-        cluster: Controller,
+        local_partitions: LocalPartitions,
+        controller: Controller,
         forwarder: Forwarder,
         rng: Random,
         admission: Admission,
@@ -88,20 +88,20 @@ class CallDispatcher:
     ) -> None:
         self.methods: Mapping[str, Method] = {}
         self.streams: Mapping[str, StreamMethod] = {}
-        self._host = host
-        self._cluster = cluster
+        self._local_partitions = local_partitions
+        self._controller = controller
         self._forwarder = forwarder
         self._rng = rng
         self.admit_by(admission)
         self.authenticator = authenticator
-        self.quotas = Quotas(cluster, time.monotonic)
+        self.quotas = Quotas(controller, time.monotonic)
         self.readers = Readers()
         self._open: dict[Stream, None] = {}
 
     @property
     def budget(self) -> MemoryBudget:
         """What calls under way may take of this node's memory. Requests count from the moment at which they arrive."""
-        return self._host.budget
+        return self._local_partitions.budget
 
     def set_methods(self, entries: Mapping[str, MethodHandler | StreamHandler]) -> None:
         """Before anything is served, and once. They come late because some are made of calls of this dispatcher."""
@@ -150,14 +150,16 @@ class CallDispatcher:
                 return await self._handle(method, request, context)
             if isinstance(responders, AtNode):
                 if context.forwarded:
-                    raise Unavailable(f"node {responders.node} was asked for, and this is node {self._cluster.node_id}")
+                    raise Unavailable(
+                        f"node {responders.node} was asked for, and this is node {self._controller.node_id}"
+                    )
                 return await self._hand_on(responders.node, method, data or request.SerializeToString(), context)
             context = context.narrowed(responders.limit_ms)
             if isinstance(responders, FanOut):
                 return await self._fan_out(method, responders, context, retry)
             target = responders
             try:
-                if target.group != CONTROLLER_GROUP and self._cluster.image.partition(target.group) is None:
+                if target.group != CONTROLLER_GROUP and self._controller.image.partition(target.group) is None:
                     # The topic is deleted: no leader will ever come. Checked again, the request tells what is missing.
                     responders, data = self.find(method.name, request, context), None
                     if not isinstance(responders, Target):
@@ -166,10 +168,10 @@ class CallDispatcher:
                 return await self._attempt(method, request, data, target, context)
             except RaftmqError as error:
                 # The node that forwarded the call retries it, and may know more.
-                waits = context.patient and not context.forwarded and not target.no_forward
+                waits = context.wait_for_leader and not context.forwarded and not target.no_forward
                 if not (waits and may_route_again(error, reads=method.entry.reads)):
                     raise
-                retry = retry or self.patience(context)
+                retry = retry or self.leader_retry(context)
                 await retry.wait_after(error)
                 if target.reroute is not None:
                     responders = target.reroute()
@@ -189,26 +191,26 @@ class CallDispatcher:
         self, method: Method, request: Message, data: bytes | None, target: Target, context: CallContext
     ) -> Answer:
         """Route once, by what is known at this moment."""
-        leads = self._host.leads(target.group)
-        if target.any_replica and not leads and self._host.follows(target.group):
+        leads = self._local_partitions.leads(target.group)
+        if target.any_replica and not leads and self._local_partitions.follows(target.group):
             try:
                 return await self._handle(method, request, context)
             except (NotReady, NotLeader):
                 pass  # this replica is behind: the leader is not
         node = route(
-            self._cluster.node_id,
+            self._controller.node_id,
             leads=leads,
             leader=self._leader(target),
             no_forward=target.no_forward,
             forwarded=context.forwarded,
             leaderless=partial(self._leaderless, target.group),
         )
-        if node == self._cluster.node_id:
+        if node == self._controller.node_id:
             return await self._handle(method, request, context)
         body = request.SerializeToString() if target.amended or data is None else data
         answer = await self._hand_on(node, method, body, context)
         if method.name in _KNOWN_HERE_AFTERWARDS:
-            await self._cluster.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
+            await self._controller.catch_up(min(CATCH_UP_MS, context.remaining_ms // 2))
         return answer
 
     async def _as_reader(self, method: Method, request: Any, context: CallContext) -> Message:
@@ -237,17 +239,17 @@ class CallDispatcher:
 
     def _leaderless(self, group: GroupId) -> NoLeader:
         """Why `group` has no leader, as far as this node can tell."""
-        held, found = self._host.replicas.group(group), self._cluster.image.partition(group)
+        held, found = self._local_partitions.replicas.group(group), self._controller.image.partition(group)
         voters = () if found is None else found[1].replicas
         voters = voters if held is None else tuple(held.voters())
         what = "the controller" if group == CONTROLLER_GROUP else "the partition"
         what = what if found is None else f"{found[0].name}/{found[1].partition}"
-        return no_leader(what, (voter.node for voter in voters), self._cluster.node_silence_ms)
+        return no_leader(what, (voter.node for voter in voters), self._controller.node_silence_ms)
 
     def _leader(self, target: Target) -> tuple[NodeId, Term] | None:
         if target.group == CONTROLLER_GROUP:
-            return self._cluster.controller()
-        return self._host.leader_of(target.group)
+            return self._controller.controller()
+        return self._local_partitions.leader_of(target.group)
 
     # -- who is let in, and who answers ------------------------------------------------------------------------------
 
@@ -274,7 +276,7 @@ class CallDispatcher:
         if self._admission.check is not None:
             self._admission.check(name, request, caller)
 
-    def rehearse(self, name: str, caller: Caller) -> None:
+    def dry_run_acl(self, name: str, caller: Caller) -> None:
         """Note what `caller` would lack for a method without names, if there were permissions."""
         if self.authorizer is None:
             self.check(name, None, caller)
@@ -305,14 +307,14 @@ class CallDispatcher:
                     allowed = True
                 return self._responders(name, request)
             except (UnknownTopic, UnknownQueueGroup) as error:
-                if not allowed or self._host.leads(CONTROLLER_GROUP):
+                if not allowed or self._local_partitions.leads(CONTROLLER_GROUP):
                     raise
-                retry = retry or self.patience(context)
+                retry = retry or self.leader_retry(context)
                 await retry.wait_after(error, UNKNOWN_NAME_WAIT_MS)
             except NotReady as error:
                 if context.forwarded:
                     raise
-                retry = retry or self.patience(context)
+                retry = retry or self.leader_retry(context)
                 await retry.wait_after(error)
 
     # -- streams -----------------------------------------------------------------------------------------------------
@@ -373,17 +375,17 @@ class CallDispatcher:
         return method.response_class.FromString(answer) if isinstance(answer, bytes) else answer
 
     async def call_for_client(
-        self, counts: CallCounts, name: str, request: Message, context: CallContext, payer: str | None
+        self, counts: CallCounts, name: str, request: Message, context: CallContext, quota_principal: str | None
     ) -> Any:
         """As ``call``, for a client that speaks another protocol than gRPC: Kafka's, AMQP, or HTTP with JSON. The call
         is counted, and is in the audit log if it is administrative.
 
-        `payer`: whose quota the call uses. A client that is beyond it waits here: an error would be taken for a loss,
-        where a late answer slows it down. None: several clients share the call, and have paid.
+        `quota_principal`: whose quota the call uses. A client that is beyond it waits here: an error would be taken for
+        a loss, where a late answer slows it down. None: several clients share the call, and have paid.
         """
-        payer = payer if self.quotas.active else None
-        if payer is not None:
-            await self.quotas.until_admitted(payer, name, request.ByteSize())
+        quota_principal = quota_principal if self.quotas.active else None
+        if quota_principal is not None:
+            await self.quotas.until_admitted(quota_principal, name, request.ByteSize())
         call = self.call(name, request, context)
         if self.authorizer is not None and name in self.authorizer.administrative:
             call = self.authorizer.noted(name, request, context.caller, call)
@@ -393,9 +395,9 @@ class CallDispatcher:
             counts.add(name, error.reason)
             raise
         counts.add(name, "OK")
-        if payer is not None:
-            self.quotas.answered(payer, name, response.ByteSize())
-            await self.quotas.until_paid(payer, name)
+        if quota_principal is not None:
+            self.quotas.answered(quota_principal, name, response.ByteSize())
+            await self.quotas.wait_for_quota(quota_principal, name)
         return response
 
     async def answer(self, name: str, request: Message, responders: Responders, context: CallContext) -> Any:
@@ -412,13 +414,13 @@ class CallDispatcher:
         """Answer `request` by ``settle``, as soon as it can be. False where it takes more than this node: then
         ``answer`` is to be asked. Raises RaftmqError."""
         begin = self.methods[name].entry.begin
-        if begin is None or not isinstance(responders, Target) or not self._host.leads(responders.group):
+        if begin is None or not isinstance(responders, Target) or not self._local_partitions.leads(responders.group):
             return False
         if self.authorizer is not None:
             settle = retelling(settle, self.sees(context.caller))
         return begin(request, context.narrowed(responders.limit_ms), settle)
 
-    def patience(self, context: CallContext) -> LeaderRetry:
+    def leader_retry(self, context: CallContext) -> LeaderRetry:
         return LeaderRetry(context, self._rng)
 
 

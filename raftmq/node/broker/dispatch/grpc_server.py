@@ -123,7 +123,7 @@ class ClientServer:
     def __init__(
         self,
         address: str,
-        calls: CallDispatcher,
+        dispatcher: CallDispatcher,
         *,
         max_message_bytes: int,
         max_concurrent_calls: int = CallLimits.calls,
@@ -137,9 +137,11 @@ class ClientServer:
     ) -> None:
         self.counts = CallCounts() if counts is None else counts
         self._listener = Listener(address, max_connections, credentials, plain_text)
-        self._identification = identification or Identification(calls.authenticator, has_tls=credentials is not None)
+        self._identification = identification or Identification(
+            dispatcher.authenticator, has_tls=credentials is not None
+        )
         self._watch: asyncio.Task[None] | None = None
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._limits = CallLimits(max_message_bytes, max_concurrent_calls)
         self._max_connections = max_connections
         self._budget = MemoryBudget(0) if budget is None else budget
@@ -164,7 +166,7 @@ class ClientServer:
             grpc_reflection.enable_server_reflection(names, server)
         port = await self._listener.start(server)
         self._server = server
-        self._watch = asyncio.create_task(self._calls.watch_callers(), name="callers-of-streams")
+        self._watch = asyncio.create_task(self._dispatcher.watch_callers(), name="callers-of-streams")
         return port
 
     def leave(self) -> None:
@@ -182,28 +184,28 @@ class ClientServer:
         self._health.end()
         self._listener.close()
         if server is not None:
-            self._calls.end_streams()
+            self._dispatcher.end_streams()
             await server.stop(grace_s)
 
     # -- what serves a call ------------------------------------------------------------------------------------------
 
     async def _admit(self, name: str, context: Context) -> bool:
         """Find out who calls, before anything of the request is read."""
-        if name not in self._calls.methods and name not in self._calls.streams:
+        if name not in self._dispatcher.methods and name not in self._dispatcher.streams:
             return True  # health and reflection
         client = await self._identification.client(context)
-        if not self._calls.admits(client.caller):
-            self._calls.check(name, None, client.caller)
+        if not self._dispatcher.admits(client.caller):
+            self._dispatcher.check(name, None, client.caller)
         _client.set(client)
-        return self._calls.trusts(name, client.caller)
+        return self._dispatcher.trusts(name, client.caller)
 
     def _handlers(self) -> list[grpc.GenericRpcHandler[Any, Any]]:
         """Without serializers: a request stays bytes until it is read, and can be handed on as it came."""
         by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
-        for method in self._calls.methods.values():
+        for method in self._dispatcher.methods.values():
             _, service, name = method.name.split("/")
             by_service.setdefault(service, {})[name] = grpc.unary_unary_rpc_method_handler(self._behaviour(method))
-        for stream in self._calls.streams.values():
+        for stream in self._dispatcher.streams.values():
             _, service, name = stream.name.split("/")
             behaviour = self._streaming(stream)
             by_service.setdefault(service, {})[name] = grpc.stream_stream_rpc_method_handler(behaviour)
@@ -232,17 +234,17 @@ class ClientServer:
         return call
 
     def _within_quotas(self, method: Method) -> Callable[[bytes, Context], Awaitable[bytes]]:
-        calls, identification = self._calls, self._identification
+        dispatcher, identification = self._dispatcher, self._identification
         # Of the methods that wait for records only those that may be repeated: messages of a queue are leased by then.
         may_wait = method.entry.reads and method.name in FETCHING
 
         async def call(request: bytes, context: Context) -> bytes:
             remaining_s = context.time_remaining()
             remaining_ms = None if remaining_s is None else remaining_s * 1000
-            quotas, client = calls.quotas, _client.get()
+            quotas, client = dispatcher.quotas, _client.get()
             if quotas.active:
                 quotas.admit(client.quota, method.name, len(request))
-            response = await calls.serve(method.name, request, remaining_ms, client.caller)
+            response = await dispatcher.serve(method.name, request, remaining_ms, client.caller)
             if may_wait and client.authorization:
                 await identification.check(client)  # the user may have been deleted meanwhile
             if quotas.active:
@@ -252,24 +254,24 @@ class ClientServer:
         return call
 
     def _streaming(self, method: StreamMethod) -> Behaviour:
-        calls, budget, identification = self._calls, self._budget, self._identification
+        dispatcher, budget, identification = self._dispatcher, self._budget, self._identification
 
         async def call(requests: AsyncIterator[bytes], context: Context) -> None:
             client = _client.get()
             # Quotas may be set while the stream is open.
-            quotas, payer = calls.quotas, client.quota
+            quotas, quota_principal = dispatcher.quotas, client.quota
 
             async def send(response: bytes) -> None:
                 await context.write(response)
                 if quotas.active:
-                    quotas.answered(payer, method.name, len(response))
-                    await quotas.until_paid(payer, method.name)
+                    quotas.answered(quota_principal, method.name, len(response))
+                    await quotas.wait_for_quota(quota_principal, method.name)
 
             if not method.entry.refuses:
-                requests = quotas.paced(requests, payer, method.name)
-            allowance = Allowance(quotas, budget, payer, method.name)
+                requests = quotas.paced(requests, quota_principal, method.name)
+            allowance = Allowance(quotas, budget, quota_principal, method.name)
             try:
-                await calls.serve_stream(
+                await dispatcher.serve_stream(
                     method.name, requests, send, allowance, client.caller, client.address,
                     partial(identification.check, client),
                 )  # fmt: skip

@@ -17,15 +17,15 @@ FORMER_LEADER_S = 0.5
 
 
 class LeaderWatch:
-    def __init__(self, host: LocalPartitions) -> None:
-        self._host = host
+    def __init__(self, local_partitions: LocalPartitions) -> None:
+        self._local_partitions = local_partitions
         self._waiting: dict[asyncio.Timeout, tuple[GroupId, tuple[NodeId, Term] | None]] = {}
 
     async def unless_replaced(self, group: GroupId, answer: Awaitable[T]) -> T:
         """`answer`, which the leader of `group` gives. Raises Unavailable, with an unknown outcome."""
         try:
             async with asyncio.timeout(None) as waiting:
-                self._waiting[waiting] = group, self._host.leader_of(group)
+                self._waiting[waiting] = group, self._local_partitions.leader_of(group)
                 try:
                     return await answer
                 finally:
@@ -36,7 +36,7 @@ class LeaderWatch:
     def look(self) -> None:
         """To be called whenever leaders may have changed."""
         for waiting, (group, asked) in list(self._waiting.items()):
-            leader = self._host.leader_of(group)
+            leader = self._local_partitions.leader_of(group)
             if asked is None:
                 self._waiting[waiting] = group, leader
             elif leader is not None and leader[0] != asked[0]:

@@ -70,8 +70,8 @@ class Activity:
 
     def __init__(
         self,
-        host: LocalPartitions,
-        cluster: Controller,
+        local_partitions: LocalPartitions,
+        controller: Controller,
         coordinator: Coordinator,
         clock: Clock,
         traffic: Traffic | None = None,
@@ -79,8 +79,8 @@ class Activity:
     ) -> None:
         self.history = History()
         self.measure: Callable[[], Usage] = Usage
-        self._host = host
-        self._cluster = cluster
+        self._local_partitions = local_partitions
+        self._controller = controller
         self._coordinator = coordinator
         self._traffic = traffic or Traffic()
         self._lags = lags
@@ -106,7 +106,7 @@ class Activity:
         now = self._clock.tick()
         seconds = max(0.001, (now - self._sampled_at) / 1000)
         self._sampled_at = now
-        image = self._cluster.image
+        image = self._controller.image
         produced, fetched = by_topic(self._traffic.produced, image), by_topic(self._traffic.fetched, image)
         before = self._counted
         self._counted = {
@@ -139,7 +139,7 @@ class Activity:
         """As of the last sample."""
         usage = self._usage
         message = monitoring_pb2.NodeUsage(
-            node_id=self._cluster.node_id,
+            node_id=self._controller.node_id,
             disk_bytes=usage.disk,
             disk_free_bytes=usage.disk_free,
             memory_bytes=usage.memory,
@@ -153,7 +153,7 @@ class Activity:
     def topics(self, names: Sequence[str] = (), sees: Sees = everything) -> list[monitoring_pb2.TopicActivity]:
         """Topics of which this node leads a partition, or coordinates a group that is behind. `names`: only these;
         empty: all. `sees`: which groups count."""
-        image = self._cluster.image
+        image = self._controller.image
         behind = _furthest_by_topic(lag for lag in self._lags() if sees(Resource.GROUP, lag[0]))
         found: list[monitoring_pb2.TopicActivity] = []
         for name in names or image.topics:
@@ -166,14 +166,16 @@ class Activity:
             rates = self.rates.get(name, Rates(0, 0, 0, 0))
             message = monitoring_pb2.TopicActivity(
                 topic=name,
-                records=sum(group.machine.next_offset - group.machine.log_start_offset for group in led),
+                records=sum(replica.machine.next_offset - replica.machine.log_start_offset for replica in led),
                 stored_bytes=sum(group.stored_bytes for group in led),
                 counted_partitions=len(led),
                 records_in_per_s=rates.records_in,
                 bytes_in_per_s=rates.bytes_in,
                 records_out_per_s=rates.records_out,
                 bytes_out_per_s=rates.bytes_out,
-                under_replicated=sum(len(self._host.in_sync(group.id)) < len(group.voters()) for group in led),
+                under_replicated=sum(
+                    len(self._local_partitions.in_sync(group.id)) < len(group.voters()) for group in led
+                ),
             )
             if name in behind:
                 message.slowest_group, message.lag, lag_ms = behind[name]
@@ -196,13 +198,13 @@ class Activity:
                 group=group.name, members=group.size, topics=sorted(read), lag=sum(lag.records for lag in known)
             )
             message.lag_time.FromMilliseconds(max((lag.age_ms for lag in known), default=0))
-            message.progress = progress(group, lags[group.name], self._cluster.image, self._clock.wall_ms())
+            message.progress = progress(group, lags[group.name], self._controller.image, self._clock.wall_ms())
             found.append(message)
         return found
 
     def queues(self) -> list[monitoring_pb2.QueueActivity]:
         """Queue groups, as far as this node leads their partitions."""
-        image, tick = self._cluster.image, self._clock.tick()
+        image, tick = self._controller.image, self._clock.tick()
         found: dict[int, monitoring_pb2.QueueActivity] = {}
         for key, group, machine, replica in self._led_queues():
             known, counts = image.queue_groups[key[0]], GroupCounts.of(group)
@@ -232,8 +234,8 @@ class Activity:
 
     def _led_queues(self) -> Iterator[tuple[tuple[int, int], QueueGroup, PartitionMachine, Replica]]:
         """Each queue group in each partition that is led here, first the numbers of the two."""
-        image = self._cluster.image
-        for group_id, replica in self._host.replicas.groups.items():
+        image = self._controller.image
+        for group_id, replica in self._local_partitions.replicas.groups.items():
             machine = replica.machine
             if isinstance(machine, PartitionMachine) and machine.queues and replica.is_leader:
                 for queue_id, group in machine.queues.groups.items():
@@ -242,10 +244,10 @@ class Activity:
 
     def short(self) -> monitoring_pb2.ShortPartitions:
         """The partitions that this node leads, and that lack replicas in sync."""
-        image, found = self._cluster.image, monitoring_pb2.ShortPartitions()
-        for group_id, replica in self._host.replicas.groups.items():
+        image, found = self._controller.image, monitoring_pb2.ShortPartitions()
+        for group_id, replica in self._local_partitions.replicas.groups.items():
             if replica.is_leader and (place := image.groups.get(group_id)) is not None:
-                in_sync = len(self._host.in_sync(group_id))
+                in_sync = len(self._local_partitions.in_sync(group_id))
                 if 0 < in_sync < image.topics[place[0]].settings.min_in_sync_replicas:
                     note(found.unwritable, *place)
                 elif 0 < in_sync < len(replica.voters()):
@@ -253,7 +255,7 @@ class Activity:
         return found
 
     def _led(self, group_id: GroupId) -> Replica | None:
-        group = self._host.replicas.group(group_id)
+        group = self._local_partitions.replicas.group(group_id)
         return group if group is not None and group.is_leader else None
 
 

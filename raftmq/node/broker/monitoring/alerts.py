@@ -10,7 +10,7 @@ from raftmq.node.broker.dispatch.fields import milliseconds
 from raftmq.v1 import monitoring_pb2, transactions_pb2
 from raftmq.v1.monitoring_pb2 import URGENCY_NOW, URGENCY_SOON, Concern
 
-PATIENCE_MS = 60_000
+GRACE_PERIOD_MS = 60_000
 """What has lasted for less needs nobody yet: programs start again, and catch up."""
 EXAMPLES = 3
 
@@ -77,7 +77,7 @@ def of_partitions(
 def of_groups(groups: Iterable[monitoring_pb2.GroupActivity]) -> Iterator[Concern]:
     for group in groups:
         lag_ms = group.lag_time.ToMilliseconds()
-        if not group.lag or lag_ms < PATIENCE_MS:
+        if not group.lag or lag_ms < GRACE_PERIOD_MS:
             continue
         waiting = f"{count(group.lag, 'record')} to read"
         match group.progress:
@@ -109,7 +109,7 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
                 detail=f"Too many failures in a row, in {count(queue.open_breakers, 'partition')}: {ready}.",
                 remedy=monitoring_pb2.REMEDY_CLOSE_BREAKER, **about,
             )  # fmt: skip
-        elif queue.unattended_for.ToMilliseconds() >= PATIENCE_MS:
+        elif queue.unattended_for.ToMilliseconds() >= GRACE_PERIOD_MS:
             yield Concern(
                 urgency=URGENCY_SOON, title=f"Queue {name} has no workers", detail=f"Nobody takes any: {ready}.",
                 lasting=queue.unattended_for, **about,
@@ -125,7 +125,7 @@ def of_queues(queues: Iterable[monitoring_pb2.QueueActivity]) -> Iterator[Concer
 
 def of_transactions(transactions: Iterable[transactions_pb2.TransactionListing]) -> Iterator[Concern]:
     for one in transactions:
-        if (open_ms := one.open_for.ToMilliseconds()) >= PATIENCE_MS:
+        if (open_ms := one.open_for.ToMilliseconds()) >= GRACE_PERIOD_MS:
             yield Concern(
                 urgency=URGENCY_NOW, title=f"Transaction {one.id} does not end", lasting=milliseconds(open_ms),
                 detail="Readers of its partitions wait for it.", transaction=one.id,

@@ -43,10 +43,10 @@ Counted = monitoring_pb2.CountDeadLettersResponse
 Listing = monitoring_pb2.ListMessagesRequest
 
 
-class LetterMethods:
-    def __init__(self, view: MetadataView, calls: CallDispatcher, groups: QueueGroupMethods) -> None:
+class DeadLetterMethods:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher, groups: QueueGroupMethods) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._groups = groups
 
     def entries(self) -> dict[str, MethodHandler]:
@@ -136,7 +136,7 @@ class LetterMethods:
             part = deepcopy(request)
             part.partition, part.limit = partition.partition, limit - len(response.messages)
             try:
-                answer = await self._calls.call(LIST, part, own.narrowed(PARTITION_MS))
+                answer = await self._dispatcher.call(LIST, part, own.narrowed(PARTITION_MS))
             except (Unavailable, DeadlineExceeded, Unimplemented):  # the last: its leader runs an earlier release
                 response.silent_partitions.append(partition.partition)
                 continue

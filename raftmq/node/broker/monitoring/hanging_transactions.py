@@ -25,7 +25,7 @@ _NOT_ENDED = (
 )
 
 
-class Calls(Protocol):
+class InternalCalls(Protocol):
     """The node's own calls."""
 
     async def call(self, method: str, request: Message, context: CallContext, /) -> Any: ...
@@ -42,7 +42,7 @@ class Position:
 
 
 @frozen
-class Holding:
+class HangingTransaction:
     """A transaction that keeps readers from going on."""
 
     at: Position
@@ -73,7 +73,9 @@ class Holding:
         return Explanation(Level.DEGRADED, cause, list(evidence), steps)
 
 
-async def find_holding(calls: Calls, context: CallContext, positions: Sequence[Position]) -> Holding | None:
+async def find_holding(
+    calls: InternalCalls, context: CallContext, positions: Sequence[Position]
+) -> HangingTransaction | None:
     """The transaction that readers at any of `positions` wait for, if it is open for long. Where the caller may not
     know of it, or nobody answers, there is none."""
     try:
@@ -94,7 +96,7 @@ async def find_holding(calls: Calls, context: CallContext, positions: Sequence[P
     return None
 
 
-async def _name(calls: Calls, context: CallContext, at: Position) -> Holding | None:
+async def _name(calls: InternalCalls, context: CallContext, at: Position) -> HangingTransaction | None:
     """The transaction that begins at this offset. None: it is open for a short time, or has ended meanwhile."""
     producer_id = await _producer(calls, context, at)
     if producer_id is None:
@@ -107,12 +109,12 @@ async def _name(calls: Calls, context: CallContext, at: Position) -> Holding | N
     named = next((one for one in answer.transactions if one.producer_id == producer_id), None)
     if named is not None:
         open_ms = named.open_for.ToMilliseconds()  # 0: it is decided, and the partition hears of it in a moment
-        return Holding(at, named.id, open_ms) if open_ms >= SHORT_MS else None
+        return HangingTransaction(at, named.id, open_ms) if open_ms >= SHORT_MS else None
     # It may have ended a moment ago: then the producer has none there now.
-    return None if await _producer(calls, context, at) is None else Holding(at, "", 0)
+    return None if await _producer(calls, context, at) is None else HangingTransaction(at, "", 0)
 
 
-async def _producer(calls: Calls, context: CallContext, at: Position) -> int | None:
+async def _producer(calls: InternalCalls, context: CallContext, at: Position) -> int | None:
     """The producer whose open transaction begins at this offset."""
     request = broker_pb2.DescribeProducersRequest(topic=at.topic, partitions=[at.partition])
     while True:

@@ -33,10 +33,10 @@ class ClusterSnapshots:
     """Snapshots of the cluster, each kept for as long as its cost asks for. `without_topics`: of the nodes alone,
     which costs little however many topics there are."""
 
-    def __init__(self, nodes: OtherNodes, calls: CallDispatcher, *, without_topics: bool = False) -> None:
+    def __init__(self, nodes: OtherNodes, dispatcher: CallDispatcher, *, without_topics: bool = False) -> None:
         self._without_topics = without_topics
         self._nodes = nodes
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._taken: asyncio.Task[Snapshot] | None = None
         self._fresh_until = 0.0
 
@@ -72,9 +72,11 @@ class ClusterSnapshots:
     async def _describe(self, node: NodeId) -> cluster_pb2.DescribeClusterResponse | str:
         """The answer of a node, or why there is none."""
         request = cluster_pb2.DescribeClusterRequest(node_id=node, without_topics=self._without_topics)
-        context = CallContext.starting(ASK_WITHIN_MS, NODE, patient=False)
+        context = CallContext.starting(ASK_WITHIN_MS, NODE, wait_for_leader=False)
         try:
-            answer: cluster_pb2.DescribeClusterResponse = await self._calls.call(DESCRIBE_CLUSTER, request, context)
+            answer: cluster_pb2.DescribeClusterResponse = await self._dispatcher.call(
+                DESCRIBE_CLUSTER, request, context
+            )
         except RaftmqError as error:
             return error.message
         if self._without_topics:

@@ -44,9 +44,9 @@ Scanned = monitoring_pb2.ScanPartitionResponse
 
 
 class SearchMethods:
-    def __init__(self, view: MetadataView, calls: CallDispatcher) -> None:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
 
     def entries(self) -> dict[str, MethodHandler]:
         return {
@@ -90,7 +90,7 @@ class SearchMethods:
         self, request: broker_pb2.ListOffsetsRequest, context: CallContext
     ) -> dict[int, broker_pb2.PartitionOffsets]:
         request.as_far_as_known = True
-        answer = await self._calls.call(LIST_OFFSETS, request, context.narrowed(BOUNDS_MS))
+        answer = await self._dispatcher.call(LIST_OFFSETS, request, context.narrowed(BOUNDS_MS))
         return {part.partition: part for part in answer.partitions}
 
     async def _ranges(
@@ -130,7 +130,7 @@ class SearchMethods:
             asked = monitoring_pb2.ScanPartitionRequest(search=each)
             asked.search.ranges.append(part)
             try:
-                answer: Scanned = await self._calls.call(SCAN, asked, context)
+                answer: Scanned = await self._dispatcher.call(SCAN, asked, context)
             except Unimplemented:  # its leader runs an earlier release
                 return await self._scan_from_afar(asked.search, context)
             return answer
@@ -156,7 +156,7 @@ class SearchMethods:
         group = self._view.partition(self._view.topic(search.topic), search.ranges[0].partition).group
 
         async def read(offset: int) -> broker_pb2.FetchResponse:
-            fetched = await self._view.host.fetch(group, Offset(offset), PART_BYTES, 1, 0, is_traffic=False)
+            fetched = await self._view.local_partitions.fetch(group, Offset(offset), PART_BYTES, 1, 0, is_traffic=False)
             answer = broker_pb2.FetchResponse(next_offset=fetched.next_offset)
             await unpack(answer, fetched.batches, offset, PART_BYTES)
             return answer
@@ -171,7 +171,7 @@ class SearchMethods:
                 topic=search.topic, partition=search.ranges[0].partition, offset=offset, max_bytes=PART_BYTES,
                 plain_records=True,
             )  # fmt: skip
-            answer: broker_pb2.FetchResponse = await self._calls.call(FETCH, request, context)
+            answer: broker_pb2.FetchResponse = await self._dispatcher.call(FETCH, request, context)
             return answer
 
         return await Scan(search, read, _deadline(context.narrowed(SEARCH_MS))).run()
@@ -183,9 +183,9 @@ class SearchMethods:
     ) -> monitoring_pb2.FindKeyResponse:
         if not request.key:
             raise InvalidArgument("is required", field="key")
-        context, sees = replace(context.narrowed(SEARCH_MS), forwarded=False), self._calls.sees(context.caller)
+        context, sees = replace(context.narrowed(SEARCH_MS), forwarded=False), self._dispatcher.sees(context.caller)
         waiting = [
-            topic for name, topic in sorted(self._view.cluster.image.topics.items(), reverse=True)
+            topic for name, topic in sorted(self._view.controller.image.topics.items(), reverse=True)
             if topic.kind is TopicKind.RECORDS and sees(Resource.TOPIC, name)
         ]  # fmt: skip
         response = monitoring_pb2.FindKeyResponse(header=self._view.controller_header())
@@ -206,7 +206,7 @@ class SearchMethods:
         home = partition_for_key(key, len(topic.partitions))
         search = Search(topic=topic.name, partitions=[home], key=key, limit=1, preview_bytes=KEY_PREVIEW_BYTES)
         try:
-            answer = await self._calls.call(SEARCH, search, context)
+            answer = await self._dispatcher.call(SEARCH, search, context)
         except PermissionDenied:
             return
         except RaftmqError:

@@ -48,25 +48,25 @@ GROUPS_ASKED = 100
 
 
 class MonitoringService:
-    """`calls`: this node's own; some answers are made of those of other methods and nodes."""
+    """`dispatcher`: this node's own; some answers are made of those of other methods and nodes."""
 
     def __init__(
         self,
         view: MetadataView,
         activity: Activity,
         nodes: OtherNodes,
-        calls: CallDispatcher,
+        dispatcher: CallDispatcher,
         copies: LogCopies,
         clock: Clock,
     ) -> None:
         self._view = view
         self._activity = activity
         self._nodes = nodes
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._copies = copies
         self._clock = clock
-        self._snapshots = ClusterSnapshots(nodes, calls)
-        self._node_snapshots = ClusterSnapshots(nodes, calls, without_topics=True)
+        self._snapshots = ClusterSnapshots(nodes, dispatcher)
+        self._node_snapshots = ClusterSnapshots(nodes, dispatcher, without_topics=True)
 
     def entries(self) -> dict[str, MethodHandler]:
         named_node = self._nodes.target
@@ -84,7 +84,7 @@ class MonitoringService:
 
     def _asker(self, context: CallContext) -> Caller:
         """Who asks for what an answer is made of: the caller, whose rights then count there as well."""
-        return NODE if self._calls.authorizer is None else context.caller
+        return NODE if self._dispatcher.authorizer is None else context.caller
 
     async def _parts(
         self, method: str, request: Message, context: CallContext, asker: Caller | None = None
@@ -96,9 +96,9 @@ class MonitoringService:
         async def ask(node: NodeId) -> Any:
             part: Any = deepcopy(request)
             part.node_id = node
-            own = CallContext.starting(context.within(PART_MS), asker, patient=False)
+            own = CallContext.starting(context.within(PART_MS), asker, wait_for_leader=False)
             try:
-                return await self._calls.call(full_name(method), part, own)
+                return await self._dispatcher.call(full_name(method), part, own)
             except RaftmqError:
                 return None
 
@@ -107,7 +107,7 @@ class MonitoringService:
 
     def _silent(self, parts: Iterable[Any]) -> list[NodeId]:
         """The nodes that have none of `parts`, and belong to the cluster."""
-        heard, nodes = {part.header.node_id for part in parts}, self._view.cluster.image.nodes
+        heard, nodes = {part.header.node_id for part in parts}, self._view.controller.image.nodes
         return [node for node in self._nodes.with_me() if node not in heard and node in nodes]
 
     # -- the cluster -------------------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ class MonitoringService:
             self._queues(monitoring_pb2.ListQueueActivityRequest(), context),
             self._open_transactions(context),
         )
-        for topic in self._view.cluster.image.topics.values():
+        for topic in self._view.controller.image.topics.values():
             if topic.kind is TopicKind.RECORDS:
                 response.topics += 1
                 response.partitions += len(topic.partitions)
@@ -174,9 +174,9 @@ class MonitoringService:
     async def _of_nodes(self) -> tuple[Snapshot, monitoring_pb2.PartitionCount]:
         """A snapshot without topics, with the leaders that this node knows of; and the partitions that have none."""
         snapshot = await self._node_snapshots.get()
-        leaderless, led, away = monitoring_pb2.PartitionCount(), Counter[int](), snapshot.away
-        for group, place in self._view.cluster.image.groups.items():
-            if (leader := self._view.host.leader_of(group)) is None or leader[0] in away:
+        leaderless, led, down = monitoring_pb2.PartitionCount(), Counter[int](), snapshot.away
+        for group, place in self._view.controller.image.groups.items():
+            if (leader := self._view.local_partitions.leader_of(group)) is None or leader[0] in down:
                 alerts.note(leaderless, *place)
             else:
                 led[leader[0]] += 1
@@ -193,9 +193,9 @@ class MonitoringService:
 
     async def _open_transactions(self, context: CallContext) -> Sequence[transactions_pb2.TransactionListing]:
         request = transactions_pb2.ListTransactionsRequest(states=[transactions_pb2.TRANSACTION_STATE_OPEN])
-        own = CallContext.starting(context.within(PART_MS), self._asker(context), patient=False)
+        own = CallContext.starting(context.within(PART_MS), self._asker(context), wait_for_leader=False)
         try:
-            answer = await self._calls.call(full_name("Transactions.ListTransactions"), request, own)
+            answer = await self._dispatcher.call(full_name("Transactions.ListTransactions"), request, own)
         except RaftmqError:
             return ()  # a coordinator has no leader, which is a concern of its own
         return list(answer.transactions)
@@ -217,12 +217,12 @@ class MonitoringService:
         self, request: monitoring_pb2.ListTopicActivityRequest, context: CallContext
     ) -> monitoring_pb2.ListTopicActivityResponse:
         response = monitoring_pb2.ListTopicActivityResponse(header=self._view.controller_header())
-        sees = self._calls.sees(context.caller)
+        sees = self._dispatcher.sees(context.caller)
         if request.node_id:
             response.topics.extend(self._activity.topics(request.topics, sees))
             return response
         paging.check(request, monitoring_pb2.TopicActivity)
-        image, wanted, only = self._view.cluster.image, request.name_contains.lower(), set(request.topics)
+        image, wanted, only = self._view.controller.image, request.name_contains.lower(), set(request.topics)
         names = [
             name for name, topic in sorted(image.topics.items())
             if topic.kind is TopicKind.RECORDS and (wanted in name.lower() or wanted in declared_name(topic).lower())
@@ -256,7 +256,9 @@ class MonitoringService:
             partitions=len(topic.partitions),
             replication_factor=topic.replicas,
             declared_name=declared_name(topic),
-            leaderless=sum(self._view.host.leader_of(partition.group) is None for partition in topic.partitions),
+            leaderless=sum(
+                self._view.local_partitions.leader_of(partition.group) is None for partition in topic.partitions
+            ),
         )
 
     async def list_groups(
@@ -264,7 +266,7 @@ class MonitoringService:
     ) -> monitoring_pb2.ListGroupActivityResponse:
         response = monitoring_pb2.ListGroupActivityResponse(header=self._view.controller_header())
         if request.node_id:
-            response.groups.extend(self._activity.groups(self._calls.sees(context.caller)))
+            response.groups.extend(self._activity.groups(self._dispatcher.sees(context.caller)))
             return response
         paging.check(request, monitoring_pb2.GroupActivity)
         parts = await self._parts("Monitoring.ListGroupActivity", request, context)
@@ -299,8 +301,8 @@ class MonitoringService:
         self, request: monitoring_pb2.ListQueueActivityRequest, context: CallContext
     ) -> tuple[list[monitoring_pb2.QueueActivity], list[NodeId]]:
         """All that the request chooses, and the nodes that did not answer."""
-        wanted, sees = request.name_contains.lower(), self._calls.sees(context.caller)
-        image = self._view.cluster.image
+        wanted, sees = request.name_contains.lower(), self._dispatcher.sees(context.caller)
+        image = self._view.controller.image
         topics = {topic.topic_id: topic for name, topic in image.topics.items() if request.topic in ("", name)}
         rows: dict[tuple[str, str], monitoring_pb2.QueueActivity] = {}
         for group in image.queue_groups.values():
@@ -335,7 +337,7 @@ class MonitoringService:
         )
 
     async def _explained(self, request: monitoring_pb2.ExplainRequest, context: CallContext) -> Explanation:
-        calls, own = self._calls, CallContext.starting(context.within(LIMIT_MS), self._asker(context))
+        dispatcher, own = self._dispatcher, CallContext.starting(context.within(LIMIT_MS), self._asker(context))
         match request.WhichOneof("subject"):
             case "partition":
                 wanted = request.partition
@@ -349,13 +351,13 @@ class MonitoringService:
                 raise UnknownTopic(f"{wanted.topic} was created a moment ago: look again", field="partition.topic")
             case "group":
                 asked = groups_pb2.DescribeConsumerGroupRequest(group=request.group)
-                group = await calls.call(full_name("Groups.DescribeConsumerGroup"), asked, own)
+                group = await dispatcher.call(full_name("Groups.DescribeConsumerGroup"), asked, own)
                 state = explaining_groups.explain_group(group, self._clock.wall_ms())
                 behind = explaining_groups.standing(group) if group.members else ()
                 return await self._unless_held(state, behind, own) if state.level is Level.DEGRADED else state
             case "queue":
                 asked_queue = queue_pb2.DescribeGroupRequest(topic=request.queue.topic, group=request.queue.group)
-                queue = await calls.call(full_name("Queue.DescribeGroup"), asked_queue, own)
+                queue = await dispatcher.call(full_name("Queue.DescribeGroup"), asked_queue, own)
                 state, unseen = explaining_groups.explain_queue(queue), explaining_groups.unseen(queue)
                 return await self._unless_held(state, unseen, own) if state.level is Level.DEGRADED else state
             case "node_id":
@@ -365,7 +367,7 @@ class MonitoringService:
                 return found
             case "operation_id":
                 operation = cluster_pb2.GetOperationRequest(operation_id=request.operation_id)
-                answer = await calls.call(full_name("Cluster.GetOperation"), operation, own)
+                answer = await dispatcher.call(full_name("Cluster.GetOperation"), operation, own)
                 return explaining.explain_operation(convert.operation(answer.operation), self._clock.wall_ms())
             case _:
                 return explaining.explain_cluster(await self._snapshot())
@@ -374,7 +376,7 @@ class MonitoringService:
         self, state: Explanation, positions: Sequence[Position], context: CallContext
     ) -> Explanation:
         """`state`, unless an open transaction keeps readers from going on at one of `positions`."""
-        holding = await find_holding(self._calls, context, positions)
+        holding = await find_holding(self._dispatcher, context, positions)
         return state if holding is None else holding.explain(state.evidence)
 
     # -- records -----------------------------------------------------------------------------------------------------
@@ -394,14 +396,14 @@ class MonitoringService:
     ) -> monitoring_pb2.TraceRecordResponse:
         """By the partition's leader: it has the log, and knows how each queue group has the record now."""
         topic, partition = self._partition(request)
-        host, offset = self._view.host, Offset(request.offset)
-        fetched = await host.fetch(partition.group, offset, 1, 0, 0, is_traffic=False)
+        local_partitions, offset = self._view.local_partitions, Offset(request.offset)
+        fetched = await local_partitions.fetch(partition.group, offset, 1, 0, 0, is_traffic=False)
         row = tracing.found_row(fetched.batches, offset, fetched.bounds)
-        replica = host.replicas.group(partition.group)
+        replica = local_partitions.replicas.group(partition.group)
         if replica is None or not isinstance(replica.machine, PartitionMachine):
             raise UnknownPartition(f"{topic.name}/{partition.partition} has just moved: look again", field="partition")
         queues = {
-            queue: group for queue, group in self._view.cluster.image.queue_groups.items()
+            queue: group for queue, group in self._view.controller.image.queue_groups.items()
             if group.topic_id == topic.topic_id
         }  # fmt: skip
         moving = {queue for queue, group in queues.items() if group.settings.dead_letter_remove}
@@ -437,20 +439,22 @@ class MonitoringService:
     ) -> Sequence[monitoring_pb2.RecordEvent]:
         """The consumer groups that have committed an offset behind the record, as far as the caller may see them. When
         they read it is not kept: the time of a commit is that of the last one, whatever that was about."""
-        calls, own = self._calls, CallContext.starting(context.within(PART_MS), context.caller)
+        dispatcher, own = self._dispatcher, CallContext.starting(context.within(PART_MS), context.caller)
         listing = groups_pb2.ListConsumerGroupsRequest()
         wanted = groups_pb2.TopicPartitions(topic=request.topic, partitions=[request.partition])
 
         async def committed(name: str) -> Iterable[groups_pb2.CommittedOffset]:
             asked = groups_pb2.FetchOffsetsRequest(group=name, topics=[wanted])
             try:
-                answer: groups_pb2.FetchOffsetsResponse = await calls.call(full_name("Groups.FetchOffsets"), asked, own)
+                answer: groups_pb2.FetchOffsetsResponse = await dispatcher.call(
+                    full_name("Groups.FetchOffsets"), asked, own
+                )
             except RaftmqError:
                 return ()
             return answer.offsets
 
         try:
-            listed = await calls.call(full_name("Groups.ListConsumerGroups"), listing, own)
+            listed = await dispatcher.call(full_name("Groups.ListConsumerGroups"), listing, own)
         except RaftmqError:
             return ()  # the coordinators do not answer: the rest of the answer is worth having
         names = [group.group for group in listed.groups[:GROUPS_ASKED]]

@@ -142,7 +142,7 @@ def _group(asking: Asking, topic: str, name: str) -> QueueGroupRecord:
 
 
 async def _identity(topic: str, name: str, asking: Asking) -> tuple[int, int] | None:
-    group = asking.view.cluster.queue_groups.known(topic, name)
+    group = asking.view.controller.queue_groups.known(topic, name)
     return None if group is None else (group.id, group.version)
 
 

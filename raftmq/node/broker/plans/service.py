@@ -53,7 +53,7 @@ MAKERS: Mapping[str, Callable[[Asking, Any], Awaitable[Draft]]] = {
 
 
 @dataclass(slots=True)
-class _Kept:
+class _StoredPlan:
     draft: Draft
     owner: str
     expires: float
@@ -61,11 +61,11 @@ class _Kept:
 
 
 class PlanService:
-    def __init__(self, view: MetadataView, nodes: OtherNodes, calls: CallDispatcher) -> None:
+    def __init__(self, view: MetadataView, nodes: OtherNodes, dispatcher: CallDispatcher) -> None:
         self._view = view
         self._nodes = nodes
-        self._calls = calls
-        self._plans: dict[str, _Kept] = {}
+        self._dispatcher = dispatcher
+        self._plans: dict[str, _StoredPlan] = {}
         """The oldest first."""
 
     def entries(self) -> dict[str, MethodHandler]:
@@ -76,7 +76,7 @@ class PlanService:
 
     def _owner(self, context: CallContext) -> str:
         """Without permissions everybody is the same."""
-        return "" if self._calls.authorizer is None else context.caller.name
+        return "" if self._dispatcher.authorizer is None else context.caller.name
 
     async def make(self, request: plans_pb2.MakePlanRequest, context: CallContext) -> plans_pb2.MakePlanResponse:
         kind = request.WhichOneof("change")
@@ -85,7 +85,7 @@ class PlanService:
         if request.ByteSize() > REQUEST_BYTES_MAX:
             raise InvalidArgument(f"has more than {REQUEST_BYTES_MAX} bytes", field="change")
         try:
-            draft = await MAKERS[kind](Asking(self._view, self._calls, context), getattr(request, kind))
+            draft = await MAKERS[kind](Asking(self._view, self._dispatcher, context), getattr(request, kind))
         except RaftmqError as error:
             error.outcome = Outcome.NOT_APPLIED
             raise
@@ -102,8 +102,8 @@ class PlanService:
         if len(self._plans) >= PLANS_MAX:
             ((most, _),) = Counter(kept.owner for kept in self._plans.values()).most_common(1)
             del self._plans[next(name for name, kept in self._plans.items() if kept.owner == most)]
-        name = f"{self._view.cluster.node_id}-{secrets.token_hex(6)}"
-        self._plans[name] = _Kept(draft, owner, now + KEPT_S)
+        name = f"{self._view.controller.node_id}-{secrets.token_hex(6)}"
+        self._plans[name] = _StoredPlan(draft, owner, now + KEPT_S)
         return name
 
     def _keeper(self, request: plans_pb2.ApplyPlanRequest) -> AtNode | None:
@@ -111,7 +111,7 @@ class PlanService:
         if found is None:
             raise InvalidArgument("is no id of a plan, such as 2-9f41c07be3a5", field="plan_id")
         node = NodeId(int(found[1]))
-        return AtNode(node) if node != self._view.cluster.node_id and node in self._nodes.with_me() else None
+        return AtNode(node) if node != self._view.controller.node_id and node in self._nodes.with_me() else None
 
     async def apply(self, request: plans_pb2.ApplyPlanRequest, context: CallContext) -> plans_pb2.ApplyPlanResponse:
         kept = self._plans.get(request.plan_id)
@@ -123,10 +123,10 @@ class PlanService:
             )
         response = plans_pb2.ApplyPlanResponse(header=self._view.controller_header())
         if request.validate_only:
-            await _check(kept.draft, Asking(self._view, self._calls, context))
+            await _check(kept.draft, Asking(self._view, self._dispatcher, context))
             return response
         if kept.applied is None:
-            asking = Asking(self._view, self._calls, CallContext.starting(APPLY_MS, context.caller))
+            asking = Asking(self._view, self._dispatcher, CallContext.starting(APPLY_MS, context.caller))
             kept.applied = asyncio.create_task(_carry_out(kept.draft, asking), name="plan")
         outcome = await asyncio.shield(kept.applied)
         if isinstance(outcome, RaftmqError):

@@ -82,7 +82,7 @@ async def delete_topic(asking: Asking, name: str) -> Draft:
     bounds = (await asking.look_as_node("Broker.ListOffsets", asked)).partitions
     records = sum(part.high_watermark - part.log_start_offset for part in bounds)
     groups = sorted(
-        group.name for group in asking.view.cluster.image.queue_groups.values()
+        group.name for group in asking.view.controller.image.queue_groups.values()
         if group.topic_id == topic.topic_id and asking.sees(Resource.GROUP, group.name)
     )  # fmt: skip
     return Draft(

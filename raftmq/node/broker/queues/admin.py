@@ -17,7 +17,7 @@ from raftmq.common.ids import Offset, QueueId
 from raftmq.core.metadata.features import PARKINGS_NAMED
 from raftmq.core.metadata.image import PartitionRecord, TopicRecord
 from raftmq.core.metadata.queue_groups import QueueGroupRecord
-from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Refused, Resume, Seek, Sought
+from raftmq.core.partition.queues.commands import PROCESSED_KEY_BYTES_MAX, Rejected, Resume, Seek, Sought
 from raftmq.core.partition.queues.group import QueueCounter, RecordState
 from raftmq.errors import InvalidArgument, Outcome, RaftmqError, UnknownQueueGroup
 from raftmq.node.broker.dispatch.deadlines import CALL_MAX_MS, CallContext
@@ -213,7 +213,7 @@ class QueueAdminMethods:
             _filter(request.filter),
             0 if request.dry_run else request.max_messages or REDRIVE_DEFAULT,
             context.within(REDRIVE_LIMIT_MS),
-            names_parkings=self._view.cluster.image.cluster_version >= PARKINGS_NAMED,
+            names_parkings=self._view.controller.image.cluster_version >= PARKINGS_NAMED,
         )
         response = queue_pb2.DropParkedResponse(header=self._view.header(partition.group))
         response.partitions.add(partition=partition.partition, matched=matched, dropped=dropped)
@@ -270,16 +270,16 @@ class QueueAdminMethods:
     async def _position(
         self, request: queue_pb2.SeekGroupRequest, partition: PartitionRecord, context: CallContext
     ) -> Offset:
-        host = self._view.host
+        local_partitions = self._view.local_partitions
         match request.WhichOneof("position"):
             case "offset":
                 return Offset(request.offset)
             case "earliest":
                 return Offset(0)
-        bounds = await host.bounds(partition.group, context.within(LIMIT_MS))
+        bounds = await local_partitions.bounds(partition.group, context.within(LIMIT_MS))
         if request.WhichOneof("position") == "latest":
             return bounds.high_watermark
-        return await host.offset_at(partition.group, timestamp_ms(request, "appended_at") or 0)
+        return await local_partitions.offset_at(partition.group, timestamp_ms(request, "appended_at") or 0)
 
     # -- resume ------------------------------------------------------------------------------------------------------
 
@@ -293,7 +293,7 @@ class QueueAdminMethods:
     ) -> queue_pb2.ResumeGroupResponse:
         partition, record, group = await self._leader(request)
         answer = await group.execute(Resume(QueueId(record.id)), context.within(LIMIT_MS))
-        if isinstance(answer, Refused):
+        if isinstance(answer, Rejected):
             raise _deleted(record)
         return queue_pb2.ResumeGroupResponse(header=self._view.header(partition.group))
 
@@ -320,7 +320,7 @@ class QueueAdminMethods:
         partition, topic = self._partition(request), self._topic(request)
         records = [
             record
-            for _, record in sorted(self._view.cluster.image.queue_groups.items())
+            for _, record in sorted(self._view.controller.image.queue_groups.items())
             if record.topic_id == topic.topic_id and request.group in ("", record.name)
         ]
         response = queue_pb2.CancelScheduledResponse(header=self._view.header(partition.group))

@@ -59,9 +59,9 @@ _log = structlog.get_logger(__name__)
 
 
 class DeadLetters:
-    def __init__(self, view: MetadataView, calls: CallDispatcher) -> None:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._router = Router({})
         self._woken: dict[tuple[GroupId, QueueId], asyncio.Event] = {}
         """Of those that have a task, or are about to: set while there may be messages that it has not looked at."""
@@ -114,9 +114,11 @@ class DeadLetters:
         """Copy what is parked now, but for the offsets in `stuck`; those that fail are added to it. False: the
         partition has failed to do its part. None: it is not led here, or the group sends no dead letters."""
         while True:
-            image = self._view.cluster.image
+            image = self._view.controller.image
             group, found = image.queue_groups.get(queue), image.partition(partition)
-            if not (group and found and group.settings.has_dead_letters and self._view.host.leads(partition)):
+            if not (
+                group and found and group.settings.has_dead_letters and self._view.local_partitions.leads(partition)
+            ):
                 return None
             try:
                 if not await self._copy_batch(*found, group, stuck):
@@ -141,7 +143,7 @@ class DeadLetters:
             stuck.add(offset)
         if copied:
             # A message that was redriven and parked again meanwhile needs another copy: the ticks tell.
-            has_ticks = self._view.cluster.image.cluster_version >= PARKINGS_NAMED
+            has_ticks = self._view.controller.image.cluster_version >= PARKINGS_NAMED
             ticks = [letter.parked_tick for letter in copied] if has_ticks else []
             await leader.execute(Routed(leader.queue, offsets, group.settings.dead_letter_remove, ticks), self.limit_ms)
         else:
@@ -153,7 +155,7 @@ class DeadLetters:
     async def _remove_copied(self, leader: QueueGroupLeader) -> None:
         """Remove messages that were copied before ``dead_letter_remove`` was set. Not in clusters whose nodes do not
         compare the ticks: a message that is parked again at this moment would be removed without a copy."""
-        if self._view.cluster.image.cluster_version < PARKINGS_NAMED:
+        if self._view.controller.image.cluster_version < PARKINGS_NAMED:
             return
         while copied := leader.routed(REMOVE_STEP):
             offsets, ticks = [parked.offset for parked in copied], [parked.parked_tick for parked in copied]
@@ -174,7 +176,7 @@ class DeadLetters:
         return safe
 
     async def _produce(self, topic: TopicRecord, group: QueueGroupRecord, letters: list[DeadLetter]) -> list[bool]:
-        image = self._view.cluster.image
+        image = self._view.controller.image
         if group.settings.dead_letter_exchange and image.exchanges is not self._router.exchanges:
             self._router = Router(image.exchanges, self._router)
         copies = Copies(topic, group, self._router)
@@ -194,7 +196,7 @@ class DeadLetters:
         """The offsets of those that all of these topics have acknowledged. Runs go one after the other, and none
         overtakes one that may get through later; those of messages that go by themselves, side by side,
         but for those of one key in a group that keeps their order."""
-        topics, safe = self._view.cluster.image.topics, set[int]()
+        topics, safe = self._view.controller.image.topics, set[int]()
         limit = min((topics[name].settings.max_batch_bytes for name in names if name in topics), default=0)
         for in_order, together in groupby(copies.runs(letters, limit), lambda run: copies.shares(run[0])):
             for at_once in _steps(together, 1 if in_order else CALLS_MAX, by_key=group.settings.ordered_by_key):
@@ -210,9 +212,9 @@ class DeadLetters:
         self, group: QueueGroupRecord, copies: Copies, name: str, run: Sequence[DeadLetter]
     ) -> RaftmqError | None:
         """Why the topic has not acknowledged all of these copies; None: it has."""
-        for request in copies.requests(name, self._view.cluster.image.topics.get(name), run):
+        for request in copies.requests(name, self._view.controller.image.topics.get(name), run):
             try:
-                await self._calls.call(PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
+                await self._dispatcher.call(PRODUCE, request, CallContext.starting(self.limit_ms, NODE))
             except RaftmqError as error:
                 self._failed(group, error)
                 return error

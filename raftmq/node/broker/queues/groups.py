@@ -36,9 +36,9 @@ class QueueGroupMethods:
         record = self._view.topic(topic)
         if not name:
             raise InvalidArgument("names no group", field="group")
-        found = self._view.cluster.queue_groups.known(topic, name)
+        found = self._view.controller.queue_groups.known(topic, name)
         if found is None:
-            if not self._view.cluster.is_current():
+            if not self._view.controller.is_current():
                 raise NotReady("this node has yet to learn from the controller which queue groups there are")
             raise UnknownQueueGroup(f"topic {record.name} has no queue group {name[:NAME_SHOWN]!r}", field="group")
         return found
@@ -62,21 +62,21 @@ class QueueGroupMethods:
 
     async def set_group(self, request: queue_pb2.SetGroupRequest, context: CallContext) -> queue_pb2.SetGroupResponse:
         change = SetQueueGroup(request.topic, request.group, settings_of(request.settings), request.expected_version)
-        groups = self._view.cluster.queue_groups
+        groups = self._view.controller.queue_groups
         group = await groups.set(change, context.within(DECISION_LIMIT_MS), validate_only=request.validate_only)
         return queue_pb2.SetGroupResponse(header=self._view.controller_header(), group=self.info(request.topic, group))
 
     async def delete_group(
         self, request: queue_pb2.DeleteGroupRequest, context: CallContext
     ) -> queue_pb2.DeleteGroupResponse:
-        await self._view.cluster.queue_groups.delete(request.topic, request.group, context.within(DECISION_LIMIT_MS))
+        await self._view.controller.queue_groups.delete(request.topic, request.group, context.within(DECISION_LIMIT_MS))
         return queue_pb2.DeleteGroupResponse(header=self._view.controller_header())
 
     async def list_groups(
         self, request: queue_pb2.ListGroupsRequest, context: CallContext
     ) -> queue_pb2.ListGroupsResponse:
         await self._view.until_replayed(context)
-        image = self._view.cluster.image
+        image = self._view.controller.image
         wanted = (
             [self._view.topic(request.topic)] if request.topic else [topic for _, topic in sorted(image.topics.items())]
         )

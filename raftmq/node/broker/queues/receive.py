@@ -116,9 +116,9 @@ def add_statuses(response: Any, statuses: Sequence[Status]) -> None:
 
 
 class ReceiveMethod:
-    def __init__(self, view: MetadataView, groups: QueueGroupMethods, calls: CallDispatcher, rng: Random) -> None:
+    def __init__(self, view: MetadataView, groups: QueueGroupMethods, dispatcher: CallDispatcher, rng: Random) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
         self._rng = rng
         self._groups = groups
         self._turns: dict[tuple[str, str], int] = {}
@@ -183,7 +183,7 @@ class ReceiveMethod:
             received = await leader.receive(asked)
             if not (received.deliveries or asked.wait_ms or asked.leaves):
                 # A leader that was deposed without knowing it would say that there is nothing.
-                await self._view.host.barrier(partition.group, limit_ms)
+                await self._view.local_partitions.barrier(partition.group, limit_ms)
         response = self._answer(request.partition, received, self._view.header(partition.group))
         response.single_active_worker = group.settings.single_active_worker
         if statuses is not None:
@@ -195,7 +195,7 @@ class ReceiveMethod:
         """Made if it is new; None: it is not, for a worker that leaves."""
         if request.only_existing_group:
             return self._groups.group(request.topic, request.group)
-        groups = self._view.cluster.queue_groups
+        groups = self._view.controller.queue_groups
         known = groups.known(request.topic, request.group)
         if known or request.leave:
             return known
@@ -229,7 +229,7 @@ class ReceiveMethod:
         count = len(topic.partitions)
         order = [(turn + step) % count for step in range(count)]
         errors: list[RaftmqError] = []
-        at_once = replace(context, patient=False)
+        at_once = replace(context, wait_for_leader=False)
         for number in order:
             try:
                 answer = await self._ask(request, number, at_once)
@@ -260,15 +260,15 @@ class ReceiveMethod:
         parts = [self._request_for(request, number, 0) for number in shares]
         for part in parts:
             part.max_messages, part.max_bytes = shares[part.partition], size
-        at_once = replace(context.narrowed(max(1, min(FILL_MS, context.remaining_ms // 2))), patient=False)
+        at_once = replace(context.narrowed(max(1, min(FILL_MS, context.remaining_ms // 2))), wait_for_leader=False)
         try:
             answers = await asyncio.gather(
-                *(self._calls.call(METHOD, part, at_once) for part in parts), return_exceptions=True
+                *(self._dispatcher.call(METHOD, part, at_once) for part in parts), return_exceptions=True
             )
         except asyncio.CancelledError:
-            release_unused(self._calls, request, response)
+            release_unused(self._dispatcher, request, response)
             for part in parts:
-                release_unused(self._calls, part, None)
+                release_unused(self._dispatcher, part, None)
             raise
         for answer in answers:
             if isinstance(answer, RaftmqError):
@@ -277,14 +277,14 @@ class ReceiveMethod:
                 raise answer
             response.ready += answer.ready
             if response.ByteSize() + answer.ByteSize() > BYTES_MAX:  # each has a first message, however large
-                release_unused(self._calls, request, answer)
+                release_unused(self._dispatcher, request, answer)
             elif answer.messages:
                 response.messages.extend(answer.messages)
                 response.lease.FromMilliseconds(min(response.lease.ToMilliseconds(), answer.lease.ToMilliseconds()))
 
     def _shares(self, topic: TopicRecord, name: str, first: int, room: int) -> dict[int, int]:
         """How many of `room` messages the partitions that are led here seem to have, in turn from behind `first`."""
-        group, shares = self._view.cluster.queue_groups.known(topic.name, name), dict[int, int]()
+        group, shares = self._view.controller.queue_groups.known(topic.name, name), dict[int, int]()
         for partition in (*topic.partitions[first + 1 :], *topic.partitions[:first]):
             if group is not None and room > 0 and (ready := self._view.queues.ready(partition.group, group)):
                 shares[partition.partition] = min(room, ready)
@@ -295,11 +295,11 @@ class ReceiveMethod:
         self, request: queue_pb2.ReceiveRequest, partition: int, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
         """The messages that one partition has now."""
-        calls, asked = self._calls, self._request_for(request, partition, 0)
+        dispatcher, asked = self._dispatcher, self._request_for(request, partition, 0)
         try:
-            answer: queue_pb2.ReceiveResponse = await calls.call(METHOD, asked, context)
+            answer: queue_pb2.ReceiveResponse = await dispatcher.call(METHOD, asked, context)
         except asyncio.CancelledError:
-            release_unused(calls, asked, None)
+            release_unused(dispatcher, asked, None)
             raise
         return answer
 
@@ -307,7 +307,7 @@ class ReceiveMethod:
         self, request: queue_pb2.ReceiveRequest, order: list[int], wait_ms: int, context: CallContext
     ) -> queue_pb2.ReceiveResponse:
         """Wait at all partitions. Messages that a second one has leased by then are released."""
-        calls = self._calls
+        dispatcher = self._dispatcher
         parts = [SubRequest(self._request_for(request, number, wait_ms)) for number in order]
         unanswered = {part.request.partition: part.request for part in parts}
 
@@ -317,16 +317,16 @@ class ReceiveMethod:
             responses = answered(answers)
             found = [answer for answer in responses if answer.messages]
             for surplus in found[1:]:
-                release_unused(calls, request, surplus)
+                release_unused(dispatcher, request, surplus)
             return (found or responses or complete(answers))[0]
 
         try:
             plan = FanOut(parts, merge, _limit_ms(request), until=_has_messages)
-            response: queue_pb2.ReceiveResponse = await calls.fan_out(METHOD, plan, context)
+            response: queue_pb2.ReceiveResponse = await dispatcher.fan_out(METHOD, plan, context)
             return response
         finally:
             for cancelled in unanswered.values():
-                release_unused(calls, cancelled, None)
+                release_unused(dispatcher, cancelled, None)
 
     def _request_for(self, request: queue_pb2.ReceiveRequest, partition: int, wait_ms: int) -> queue_pb2.ReceiveRequest:
         asked = queue_pb2.ReceiveRequest()
@@ -358,18 +358,18 @@ def in_background(work: Callable[[], Awaitable[object]]) -> None:
 
 
 def release_unused(
-    calls: CallDispatcher, request: queue_pb2.ReceiveRequest, answer: queue_pb2.ReceiveResponse | None
+    dispatcher: CallDispatcher, request: queue_pb2.ReceiveRequest, answer: queue_pb2.ReceiveResponse | None
 ) -> None:
     """Release messages that the client does not get, so that they are not leased for nothing. `answer` None: `request`
     was cancelled, and is repeated to find out which messages it got."""
 
     async def release() -> None:
         context = CallContext.starting(LIMIT_MS, NODE)
-        found = await calls.call(METHOD, _ended(request), context) if answer is None else answer
+        found = await dispatcher.call(METHOD, _ended(request), context) if answer is None else answer
         if found.messages:
             unused = queue_pb2.ReleaseRequest(topic=request.topic, group=request.group, undelivered=True)
             unused.tokens.extend(message.token for message in found.messages)
-            await calls.call(RELEASE, unused, context)
+            await dispatcher.call(RELEASE, unused, context)
 
     in_background(release)
 

@@ -139,12 +139,12 @@ class SettleMethods:
         context: CallContext,
     ) -> list[Status]:
         """Acknowledge in a transaction, whose coordinator knows first that it has a part in the partition."""
-        host, producer_id = self._view.host, ProducerId(transaction.producer_id)
+        local_partitions, producer_id = self._view.local_partitions, ProducerId(transaction.producer_id)
         epoch = transaction.producer_epoch
         reserve = ReserveRequest(tokens, producer_id, epoch, context.within(LIMIT_MS))
-        if host.in_transaction(partition, producer_id, epoch):
+        if local_partitions.in_transaction(partition, producer_id, epoch):
             return await group.reserve(reserve)
-        with host.enlisting(partition, producer_id) as enlistment:
+        with local_partitions.enlisting(partition, producer_id) as enlistment:
             await self._view.transactions.enlist(transaction, [key], [], context.within(LIMIT_MS))
             return await group.reserve(replace(reserve, enlistment=enlistment, timeout_ms=context.within(LIMIT_MS)))
 

@@ -22,18 +22,18 @@ NODE_MS = 2_000
 
 
 class TemporaryQueueMethod:
-    def __init__(self, view: MetadataView, calls: CallDispatcher) -> None:
+    def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
         self._view = view
-        self._calls = calls
+        self._dispatcher = dispatcher
 
     def entries(self) -> dict[str, MethodHandler]:
         return {"Queue.ListTemporaryQueues": MethodHandler(self.list, reads=True, target=self._target)}
 
     def _target(self, request: queue_pb2.ListTemporaryQueuesRequest) -> AtNode | None:
         node = NodeId(request.node_id)
-        if node in (0, self._view.cluster.node_id):
+        if node in (0, self._view.controller.node_id):
             return None
-        if node not in self._view.cluster.image.nodes:
+        if node not in self._view.controller.image.nodes:
             raise UnknownNode(f"there is no node {node}", field="node_id")
         return AtNode(node)
 
@@ -41,14 +41,14 @@ class TemporaryQueueMethod:
         self, request: queue_pb2.ListTemporaryQueuesRequest, context: CallContext
     ) -> queue_pb2.ListTemporaryQueuesResponse:
         response = queue_pb2.ListTemporaryQueuesResponse(header=self._view.controller_header())
-        sees = self._calls.sees(context.caller)
+        sees = self._dispatcher.sees(context.caller)
         found = [
             queue
             for topic, queue in self._view.temporary_queues()
             if request.name_contains in queue.name and sees(Resource.TOPIC, topic)
         ]
         response.total = len(found)
-        others = [] if request.node_id else sorted(self._view.cluster.image.nodes.keys() - {response.header.node_id})
+        others = [] if request.node_id else sorted(self._view.controller.image.nodes.keys() - {response.header.node_id})
         answers = await asyncio.gather(*(self._ask(node, request.name_contains, context) for node in others))
         for node, answer in zip(others, answers, strict=True):
             if answer is None:
@@ -62,7 +62,7 @@ class TemporaryQueueMethod:
     async def _ask(self, node: int, text: str, context: CallContext) -> queue_pb2.ListTemporaryQueuesResponse | None:
         request = queue_pb2.ListTemporaryQueuesRequest(node_id=node, name_contains=text)
         try:
-            answer: queue_pb2.ListTemporaryQueuesResponse = await self._calls.call(
+            answer: queue_pb2.ListTemporaryQueuesResponse = await self._dispatcher.call(
                 METHOD, request, context.narrowed(NODE_MS)
             )
         except RaftmqError:

@@ -46,7 +46,7 @@ _METHODS = {
 }
 
 
-async def serve_work(calls: CallDispatcher, stream: Stream) -> None:
+async def serve_work(dispatcher: CallDispatcher, stream: Stream) -> None:
     """Serve one stream. Raises InvalidArgument, and what Receive raises."""
     requests = stream.requests()
     first = await stream.unless_ended(anext(requests, None))
@@ -54,7 +54,7 @@ async def serve_work(calls: CallDispatcher, stream: Stream) -> None:
         return
     if not first.HasField("subscription"):
         raise InvalidArgument("is required in the first message", field="subscription")
-    worker = _Worker(calls, stream, first.subscription)
+    worker = _Worker(dispatcher, stream, first.subscription)
     await worker.check()
     pulling = asyncio.create_task(worker.pull(), name="queue-work")
     pulling.add_done_callback(lambda task: _pass_on(stream, task))
@@ -75,8 +75,8 @@ async def serve_work(calls: CallDispatcher, stream: Stream) -> None:
 class _Worker:
     """One stream: its credit, and its requests in flight."""
 
-    def __init__(self, calls: CallDispatcher, stream: Stream, subscription: queue_pb2.ReceiveRequest) -> None:
-        self._calls = calls
+    def __init__(self, dispatcher: CallDispatcher, stream: Stream, subscription: queue_pb2.ReceiveRequest) -> None:
+        self._dispatcher = dispatcher
         self._stream = stream
         self._subscription = subscription
         self._credit = Credit()
@@ -93,7 +93,7 @@ class _Worker:
             if getattr(self._subscription, field):
                 raise InvalidArgument("is for one call, and this is many", field=f"subscription.{field}")
         with _subscription_blamed():
-            await self._calls.target(
+            await self._dispatcher.target(
                 receive.METHOD, self._request(0), CallContext.starting(receive.LIMIT_MS, self._stream.caller)
             )
 
@@ -150,7 +150,7 @@ class _Worker:
             request = self._request(0)
             request.leave = True
             context = CallContext.starting(LEAVE_MS, NODE)
-            receive.in_background(lambda: self._calls.call(receive.METHOD, request, context))
+            receive.in_background(lambda: self._dispatcher.call(receive.METHOD, request, context))
 
     async def pull(self) -> None:
         """Receive as far as there is credit."""
@@ -158,7 +158,7 @@ class _Worker:
             request, context = self._request(POLL_MS), CallContext.starting(CALL_MAX_MS, self._stream.caller)
             try:
                 with _subscription_blamed():
-                    answer = await self._calls.call(receive.METHOD, request, context)
+                    answer = await self._dispatcher.call(receive.METHOD, request, context)
             except QueuePaused as paused:
                 await asyncio.sleep(max(100, paused.retry_after_ms) / 1000)
                 continue
@@ -180,7 +180,7 @@ class _Worker:
         result = queue_pb2.VerdictResult(correlation_id=request.correlation_id)
         try:
             context = CallContext.starting(CALL_MAX_MS, self._stream.caller)
-            answer = await self._calls.call(_METHODS[which], getattr(request, which), context)
+            answer = await self._dispatcher.call(_METHODS[which], getattr(request, which), context)
         except Exception as error:  # noqa: BLE001  one bad request must not end the stream
             result.error.CopyFrom(told(self._stream.name, error))
         else:

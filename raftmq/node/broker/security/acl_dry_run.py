@@ -32,7 +32,7 @@ _Missing = tuple[str, Resource, str, int]
 KeyT = TypeVar("KeyT")
 
 
-class Rehearsal:
+class AclDryRun:
     def __init__(
         self,
         rules: Callable[[], Rules],

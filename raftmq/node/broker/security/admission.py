@@ -17,13 +17,13 @@ from typing import Any
 from raftmq.common.auth.callers import Caller, CallerKind
 from raftmq.common.auth.rules import Operation, Resource
 from raftmq.errors import Unauthenticated
-from raftmq.node.broker.security.acl_dry_run import Rehearsal
+from raftmq.node.broker.security.acl_dry_run import AclDryRun
 from raftmq.node.broker.security.authorizer import ANYBODY, NEEDS, Authorizer, full_name
 
 Check = Callable[[str, Any, Caller], None]
 """(method, request, caller); raises the RaftmqError by which the call is refused."""
 
-FOR_STRANGERS = frozenset(full_name(name) for name, needs in NEEDS.items() if needs is ANYBODY)
+UNAUTHENTICATED_METHODS = frozenset(full_name(name) for name, needs in NEEDS.items() if needs is ANYBODY)
 """Methods by which somebody becomes known."""
 _STREAMS = {
     full_name("Broker.ProduceStream"): (Resource.TOPIC, Operation.WRITE),
@@ -35,14 +35,14 @@ _STREAMS = {
 
 class Admission:
     def __init__(
-        self, authorizer: Authorizer | None = None, *, is_closed: bool = False, rehearsal: Rehearsal | None = None
+        self, authorizer: Authorizer | None = None, *, is_closed: bool = False, acl_dry_run: AclDryRun | None = None
     ) -> None:
         """`authorizer`: None: whoever is let in may do everything. `is_closed`: then those are let in who show a
-        certificate; else everybody is. `rehearsal`: notes what an authorizer would refuse."""
+        certificate; else everybody is. `acl_dry_run`: notes what an authorizer would refuse."""
         self.authorizer = authorizer
         self._is_closed = is_closed
-        self._rehearsal = rehearsal
-        self.check: Check | None = self._check if is_closed or rehearsal is not None else None
+        self._acl_dry_run = acl_dry_run
+        self.check: Check | None = self._check if is_closed or acl_dry_run is not None else None
         """None: everybody may do everything."""
         if authorizer is not None:
             self.check = authorizer.check
@@ -56,13 +56,13 @@ class Admission:
     def trusts(self, stream: str, caller: Caller) -> bool:
         """Whether `caller` could do anything by a `stream`, whatever it names: those who could not get no room in a
         node's memory by it."""
-        if stream in FOR_STRANGERS:
+        if stream in UNAUTHENTICATED_METHODS:
             return False
         use = _STREAMS.get(stream)
         return self.authorizer is None or use is None or self.authorizer.permissions.may_with_any(caller, *use)
 
     def _check(self, method: str, request: Any, caller: Caller) -> None:
-        if not self.admits(caller) and method not in FOR_STRANGERS:
+        if not self.admits(caller) and method not in UNAUTHENTICATED_METHODS:
             raise Unauthenticated("this cluster is for those who show a certificate that it accepts")
-        if self._rehearsal is not None:
-            self._rehearsal.look(method, request, caller)
+        if self._acl_dry_run is not None:
+            self._acl_dry_run.look(method, request, caller)

@@ -34,7 +34,7 @@ from raftmq.errors import (
     UnknownTopic,
 )
 from raftmq.node.broker.security import removal
-from raftmq.node.broker.security.redaction import retell_results, retold
+from raftmq.node.broker.security.redaction import redacted, retell_results
 from raftmq.v1.access_pb2 import CreateAccessKeyResponse
 
 T = TypeVar("T")
@@ -338,9 +338,9 @@ class Authorizer:
             for field, name in names(request):
                 rights = self.permissions.rights(caller, need.resource, name)
                 if not rights & bit and not (need.unless and need.unless(request, caller, self._image())):
-                    self._note_refusal(method, caller, "PERMISSION_DENIED", _thing(need, name))
+                    self._audit_denial(method, caller, "PERMISSION_DENIED", _thing(need, name))
                     is_known = bool(rights & DESCRIBE) or self.permissions.has_seen(caller, need.resource, name)
-                    raise _refusal(caller, need, field, name, is_known=is_known)
+                    raise _denial(caller, need, field, name, is_known=is_known)
         if method == PRODUCE and (producer := request.batch.header.producer_id):
             self.expect_owner(caller, producer, "batch.header.producer_id")
         if method in TRANSACTIONAL and request.HasField("transaction"):
@@ -377,13 +377,13 @@ class Authorizer:
         if checks is None:
             return []
         if caller.kind is not CallerKind.USER:
-            self._note_refusal(method, caller, "UNAUTHENTICATED")
+            self._audit_denial(method, caller, "UNAUTHENTICATED")
             raise Unauthenticated("this cluster asks who is calling: sign in, or show a client certificate")
         return checks
 
     # -- the audit log -----------------------------------------------------------------------------------------------
 
-    def _note_refusal(self, method: str, caller: Caller, reason: str, *resources: str) -> None:
+    def _audit_denial(self, method: str, caller: Caller, reason: str, *resources: str) -> None:
         if self.audit is not None and method not in self.administrative:
             self.audit.refused(AuditEvent(caller, _short(method), resources, reason))
 
@@ -425,7 +425,7 @@ class Authorizer:
         try:
             response = await answer
         except QueueFull as error:
-            raise retold(error, self.sees(caller)) from None
+            raise redacted(error, self.sees(caller)) from None
         if method == PUBLISH:
             retell_results(response, self.sees(caller))
         if method == INIT_PRODUCER and not request.producer_id:
@@ -486,7 +486,7 @@ def _is_seen(row: Any, field: str, resource: Resource, sees: Sees) -> bool:
     return not name or sees(resource, name)
 
 
-def _refusal(caller: Caller, need: Need, field: str, name: str, *, is_known: bool) -> RaftmqError:
+def _denial(caller: Caller, need: Need, field: str, name: str, *, is_known: bool) -> RaftmqError:
     """`is_known`: the caller may know, or has known, whether there is a `name`."""
     resource, shown = need.resource.name.lower(), name[:NAME_SHOWN]
     if need.missing is not None and not is_known:

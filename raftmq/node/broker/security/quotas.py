@@ -75,20 +75,20 @@ class Bucket:
 class Quotas:
     """See the module docstring. ``now``: seconds, monotonic."""
 
-    def __init__(self, cluster: Controller, now: Callable[[], float]) -> None:
+    def __init__(self, controller: Controller, now: Callable[[], float]) -> None:
         self.refused: Counter[str] = Counter()
         """Requests refused with QUOTA_EXCEEDED, by the quota's name."""
         self.delayed: Counter[str] = Counter()
         """Messages of streams that had to wait."""
         self.held: OrderedDict[str, tuple[float, str]] = OrderedDict()
         """Clients that were refused or delayed: when last, and the quota's name."""
-        self._cluster = cluster
+        self._controller = controller
         self._now = now
         self._buckets: OrderedDict[str, tuple[ClientQuotaSet, dict[str, Bucket]]] = OrderedDict()
 
     @property
     def active(self) -> bool:
-        return bool(self._cluster.image.quotas)
+        return bool(self._controller.image.quotas)
 
     def admit(self, client: str, method: str, size: int) -> None:
         """Take a request of `size` bytes. Raises QuotaExceeded."""
@@ -110,19 +110,19 @@ class Quotas:
 
     async def until_admitted(self, client: str, method: str, size: int) -> None:
         """As ``admit``, but wait instead."""
-        await self._until_paid(client, method, _asked_of_request(method))
+        await self._wait_for_quota(client, method, _asked_of_request(method))
         self._take(client, method, size)
 
-    def owes(self, client: str, method: str) -> bool:
-        """Whether ``until_paid`` would wait."""
+    def is_throttled(self, client: str, method: str) -> bool:
+        """Whether ``wait_for_quota`` would wait."""
         return method in FETCHING and self._worst(client, method, ("fetch_bytes_per_s",))[1] > 0
 
-    async def until_paid(self, client: str, method: str) -> None:
+    async def wait_for_quota(self, client: str, method: str) -> None:
         """Return when `client` may be sent more of what `method` answers."""
         if method in FETCHING:
-            await self._until_paid(client, method, ("fetch_bytes_per_s",))
+            await self._wait_for_quota(client, method, ("fetch_bytes_per_s",))
 
-    async def _until_paid(self, client: str, method: str, names: Sequence[str]) -> None:
+    async def _wait_for_quota(self, client: str, method: str, names: Sequence[str]) -> None:
         quota, wait_s = self._worst(client, method, names)
         if wait_s > 0:
             self.delayed[quota] += 1
@@ -182,11 +182,11 @@ class Quotas:
         bucket.take(amount)
 
     def _quota_of(self, client: str) -> ClientQuotaSet | None:
-        quotas = self._cluster.image.quotas
+        quotas = self._controller.image.quotas
         return quotas.get(client) or next(filter(None, map(quotas.get, (*_other_names(client), DEFAULT))), None)
 
     def _share(self) -> float:
-        nodes = self._cluster.image.nodes.values()
+        nodes = self._controller.image.nodes.values()
         return 1 / max(1, sum(not node.fenced for node in nodes))
 
     def _buckets_of(self, client: str, quota: ClientQuotaSet) -> dict[str, Bucket]:

@@ -14,7 +14,7 @@ from raftmq.node.broker.dispatch.methods import Respond
 from raftmq.v1 import exchanges_pb2
 
 
-def retold(error: QueueFull, sees: Sees) -> QueueFull:
+def redacted(error: QueueFull, sees: Sees) -> QueueFull:
     """`error` without the groups that may not be seen."""
     told = error.copy()
     for key, phrase in _groups(error):
@@ -33,13 +33,13 @@ def _groups(error: QueueFull) -> Iterator[tuple[str, str]]:
 
 
 def retelling(settle: Respond, sees: Sees) -> Respond:
-    """`settle`, given refusals that are `retold`."""
+    """`settle`, given refusals that are `redacted`."""
 
     def outcome(made: Callable[[], Any]) -> Any:
         try:
             return made()
         except QueueFull as error:
-            raise retold(error, sees) from None
+            raise redacted(error, sees) from None
 
     return lambda made: settle(partial(outcome, made))
 
@@ -52,4 +52,4 @@ def retell_results(response: exchanges_pb2.PublishResponse, sees: Sees) -> None:
             if part.HasField("error"):
                 error = grpc_status.from_message(part.error)
                 if isinstance(error, QueueFull):
-                    part.error.CopyFrom(grpc_status.to_message(retold(error, sees)))
+                    part.error.CopyFrom(grpc_status.to_message(redacted(error, sees)))

@@ -16,7 +16,7 @@ means. Here it is made sure that
   still holds earlier records, these go first: a base that ends before its log begins would lack records.
 - **others come first.** A node computes one slice at a time, rests between two, and a slice is a few hundred KiB.
 
-While a snapshot of a replica is being sent its base stands still (``Folding.held``).
+While a snapshot of a replica is being sent its base stands still (``CompactionState.held``).
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ import structlog
 
 from raftmq.common.ids import GroupId, LogIndex, Offset
 from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.records.base import BaseRow
+from raftmq.core.records.base import SegmentRow
 from raftmq.errors import DataLoss, Unavailable
-from raftmq.node.replica.compaction.segment import SLICE_BYTES, FoldOrder, Slice, make_slice
+from raftmq.node.replica.compaction.segment import SLICE_BYTES, CompactionStep, Slice, make_slice
 
 if TYPE_CHECKING:
     from raftmq.node.replica.manager import ReplicaManager
@@ -46,15 +46,15 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 
-class Folding:
+class CompactionState:
     """The base of one replica, as the event loop sees it."""
 
-    def __init__(self, base: BaseRow | None) -> None:
-        self.base = base
+    def __init__(self, segment: SegmentRow | None) -> None:
+        self.segment = segment
         """As of the newest round. None: there is none."""
-        self.readable_before = Offset(0) if base is None else base.before
+        self.readable_before = Offset(0) if segment is None else segment.before
         """Readers find what lies before this in the base; it is on disk."""
-        self._order: FoldOrder | None = None
+        self._order: CompactionStep | None = None
         """What a slice is being made for."""
         self._made: Slice | None = None
         self._unwritten = 0
@@ -65,15 +65,18 @@ class Folding:
         """Nothing more is done for this base."""
         self._is_broken = True
 
-    def is_due(self, group: Replica) -> bool:
+    def is_due(self, replica: Replica) -> bool:
         """Whether there is anything to do for this base, now or once the disk has caught up."""
-        machine, base = group.machine, self.base
-        fold = machine.fold if isinstance(machine, PartitionMachine) else None
-        if base is None:
-            return fold is not None and group.row.raft_start < fold.index
-        return base.log_start < machine.log_start_offset or (
-            fold is not None
-            and (group.row.raft_start < fold.index or base.deletions_before < min(fold.deletions_before, base.before))
+        machine, segment = replica.machine, self.segment
+        target = machine.compaction_target if isinstance(machine, PartitionMachine) else None
+        if segment is None:
+            return target is not None and replica.row.raft_start < target.index
+        return segment.log_start < machine.log_start_offset or (
+            target is not None
+            and (
+                replica.row.raft_start < target.index
+                or segment.deletions_before < min(target.deletions_before, segment.before)
+            )
         )
 
     @property
@@ -97,45 +100,47 @@ class Folding:
 
     # -- one slice ---------------------------------------------------------------------------------------------------
 
-    def order(self, group: Replica) -> FoldOrder | None:
+    def order(self, replica: Replica) -> CompactionStep | None:
         """What to make a slice for. None: nothing now."""
-        machine = group.machine
-        if self._order is not None or self._unwritten or self._holds or self._is_broken or group.is_out_of_service:
+        machine = replica.machine
+        if self._order is not None or self._unwritten or self._holds or self._is_broken or replica.is_out_of_service:
             return None
-        self._order = self._next(group, machine) if isinstance(machine, PartitionMachine) else None
+        self._order = self._next(replica, machine) if isinstance(machine, PartitionMachine) else None
         return self._order
 
-    def _next(self, group: Replica, machine: PartitionMachine) -> FoldOrder | None:
+    def _next(self, replica: Replica, machine: PartitionMachine) -> CompactionStep | None:
         """First what is before the start of the log goes, as trims wait for it; then entries move; deletions go last,
         so that each of them was in the base."""
-        first, fold, base = group.row.raft_start, machine.fold, self.base
-        if base is None:
-            base = BaseRow(before=group.row.anchor.offset, log_start=machine.log_start_offset)
-        if base.log_start < machine.log_start_offset:
-            return FoldOrder(group.generation, base, first, log_start=machine.log_start_offset)
-        if fold is None:
+        first, target, segment = replica.row.raft_start, machine.compaction_target, self.segment
+        if segment is None:
+            segment = SegmentRow(before=replica.row.anchor.offset, log_start=machine.log_start_offset)
+        if segment.log_start < machine.log_start_offset:
+            return CompactionStep(replica.generation, segment, first, log_start=machine.log_start_offset)
+        if target is None:
             return None
-        end = LogIndex(min(fold.index, group.node.persisted_index + 1))
+        end = LogIndex(min(target.index, replica.node.persisted_index + 1))
         if first < end:
-            return self._moving(group, machine, base, end)
-        deletions_before = min(fold.deletions_before, base.before)
-        if base.deletions_before < deletions_before:
-            return FoldOrder(group.generation, base, first, deletions_before=deletions_before)
+            return self._moving(replica, machine, segment, end)
+        deletions_before = min(target.deletions_before, segment.before)
+        if segment.deletions_before < deletions_before:
+            return CompactionStep(replica.generation, segment, first, deletions_before=deletions_before)
         return None
 
-    def _moving(self, group: Replica, machine: PartitionMachine, base: BaseRow, end: LogIndex) -> FoldOrder:
+    def _moving(
+        self, replica: Replica, machine: PartitionMachine, segment: SegmentRow, end: LogIndex
+    ) -> CompactionStep:
         """Entries up to `end`, but not many more than a slice takes: a long log may have many aborted transactions."""
-        assert machine.fold is not None
-        first, size, until = group.row.raft_start, 0, machine.fold.before
-        for extent in group.extents:
+        assert machine.compaction_target is not None
+        first, size, until = replica.row.raft_start, 0, machine.compaction_target.before
+        for extent in replica.extents:
             size += extent.size
             if extent.last_index >= first and size >= SLICE_BYTES:
                 end, until = LogIndex(min(end, extent.last_index + 1)), min(until, extent.next_offset)
                 break
-        aborted = tuple(machine.transactions.aborted_in(base.before, until))
-        return FoldOrder(group.generation, base, first, end, machine.fold.before, aborted)
+        aborted = tuple(machine.transactions.aborted_in(segment.before, until))
+        return CompactionStep(replica.generation, segment, first, end, machine.compaction_target.before, aborted)
 
-    def is_current(self, order: FoldOrder) -> bool:
+    def is_current(self, order: CompactionStep) -> bool:
         """Whether what comes of `order` can still be used."""
         return self._order is order
 
@@ -153,32 +158,32 @@ class Folding:
         made = self._made
         if made is not None:
             self.withdraw()
-            self.base = made.base
+            self.segment = made.segment
             self._unwritten += 1
         return made
 
     def written(self) -> None:
         """The disk has the slice that was taken."""
         self._unwritten -= 1
-        assert self.base is not None
-        self.readable_before = self.base.before
+        assert self.segment is not None
+        self.readable_before = self.segment.before
 
     @property
     def lets_trim(self) -> bool:
         """Whether the log may lose entries whose records can no longer be read. Those of a base are earlier still, and
         have to go first."""
-        return self.base is None or not (self.base.records or self._holds)
+        return self.segment is None or not (self.segment.records or self._holds)
 
-    def trimmed(self, before: Offset, log_start: Offset) -> BaseRow:
+    def trimmed(self, before: Offset, log_start: Offset) -> SegmentRow:
         """The base, which is empty, after the log has come to begin at `before`."""
         assert self.lets_trim
-        assert self.base is not None
+        assert self.segment is not None
         assert before <= log_start
-        self.base = replace(self.base, before=max(self.base.before, before), log_start=log_start)
-        return self.base
+        self.segment = replace(self.segment, before=max(self.segment.before, before), log_start=log_start)
+        return self.segment
 
 
-class Folder:
+class LogCleaner:
     """Brings the bases of this node's replicas forward. ``look`` says that there may be something to do."""
 
     REST = 1
@@ -191,16 +196,16 @@ class Folder:
         self._reader = reader
         self._due: dict[GroupId, None] = {}
         """Whose turn is next, first."""
-        self._failed: dict[GroupId, Folding] = {}
+        self._failed: dict[GroupId, CompactionState] = {}
         """Whose slice could not be made, the first time."""
         self._wake = asyncio.Event()
         self.slices = 0
         """Written, or thrown away, since the start."""
 
-    def look(self, group: Replica) -> None:
-        """Something of `group` may have changed."""
-        if group.folding.is_due(group):
-            self._due[group.id] = None
+    def look(self, replica: Replica) -> None:
+        """Something of `replica` may have changed."""
+        if replica.compaction_state.is_due(replica):
+            self._due[replica.id] = None
             self._wake.set()
 
     async def run(self) -> None:
@@ -218,40 +223,42 @@ class Folder:
 
     async def _slice(self, group_id: GroupId) -> bool:
         """Make one slice, if there is one to be made now. The round that writes it has the group looked at again."""
-        group = self._replicas.group(group_id)
-        folding = None if group is None else group.folding
-        order = None if group is None or folding is None else folding.order(group)
-        if group is None or folding is None or order is None:
+        replica = self._replicas.group(group_id)
+        compaction_state = None if replica is None else replica.compaction_state
+        order = None if replica is None or compaction_state is None else compaction_state.order(replica)
+        if replica is None or compaction_state is None or order is None:
             return False
         try:
             made = await self._reader.read(
                 partial(make_slice, order=order, breathe=breathe), order.generation, "a base"
             )
         except (DataLoss, Unavailable) as error:
-            self._failure(group, folding, order, error)
+            self._failure(replica, compaction_state, order, error)
             return True
         self._failed.pop(group_id, None)
         self.slices += 1
-        if folding.offer(made):
+        if compaction_state.offer(made):
             self._replicas.touch(group_id)
         else:
-            self.look(group)
+            self.look(replica)
         return True
 
-    def _failure(self, group: Replica, folding: Folding, order: FoldOrder, error: DataLoss | Unavailable) -> None:
+    def _failure(
+        self, replica: Replica, compaction_state: CompactionState, order: CompactionStep, error: DataLoss | Unavailable
+    ) -> None:
         """What cannot be read the second time is damaged, as with all reads. A replica that cannot start over keeps its
         log as it is from then on, and is read as ever."""
-        is_current = folding.is_current(order) and self._replicas.group(group.id) is group
-        folding.withdraw()
+        is_current = compaction_state.is_current(order) and self._replicas.group(replica.id) is replica
+        compaction_state.withdraw()
         if isinstance(error, Unavailable) or not is_current:
-            self._due[group.id] = None  # in a moment, or what was to be read has gone
-        elif self._failed.get(group.id) is not folding:
-            self._failed[group.id] = folding
-            self._due[group.id] = None
+            self._due[replica.id] = None  # in a moment, or what was to be read has gone
+        elif self._failed.get(replica.id) is not compaction_state:
+            self._failed[replica.id] = compaction_state
+            self._due[replica.id] = None
         else:
-            _log.error("a partition cannot be compacted", group=group.id, error=error.message)
-            folding.give_up()
-            self._replicas.rebuilder.found(group, error.message)
+            _log.error("a partition cannot be compacted", group=replica.id, error=error.message)
+            compaction_state.give_up()
+            self._replicas.rebuilder.found(replica, error.message)
 
 
 BREATH_S = 0.00005

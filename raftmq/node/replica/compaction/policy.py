@@ -1,4 +1,4 @@
-"""When a partition is compacted, and how far: decided by its leader, which proposes a ``FoldCommand``.
+"""When a partition is compacted, and how far: decided by its leader, which proposes a ``CompactCommand``.
 
 Extents of the log move into the base whole, the oldest first::
 
@@ -31,10 +31,10 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import Generation, GroupId, LogIndex, Offset
 from raftmq.common.timers import next_turn
 from raftmq.core.partition import commands
-from raftmq.core.partition.commands import FoldCommand, TrimCommand
+from raftmq.core.partition.commands import CompactCommand, TrimCommand
 from raftmq.core.partition.compaction import following, old_deletions
 from raftmq.core.partition.machine import PartitionMachine
-from raftmq.core.raft.errors import RaftRefusal
+from raftmq.core.raft.errors import RaftError
 from raftmq.errors import RaftmqError
 from raftmq.node.interfaces import Clock
 from raftmq.node.replica.compaction.segment import expired_before, oldest_record
@@ -67,7 +67,7 @@ class Compaction:
     """Whether the cluster version allows the newest batch of a partition to be compacted."""
 
 
-def plan_fold(
+def plan_compaction(
     extents: Extents,
     compaction: Compaction,
     *,
@@ -125,63 +125,65 @@ class Compactor:
         self._proposed: set[GroupId] = set()
         """With a fold that was proposed here, and is not decided yet."""
 
-    def propose(self, group: Replica, stamp: tuple[int, int], needed_from: LogIndex, held_bytes_max: int) -> bool:
-        """Whether there is a proposal for `group`, which is led here. `stamp`: that of a draft made now."""
-        machine, wanted = group.machine, self.settings.get(group.id)
-        if wanted is None or group.id in self._proposed or not isinstance(machine, PartitionMachine):
+    def propose(self, replica: Replica, stamp: tuple[int, int], needed_from: LogIndex, held_bytes_max: int) -> bool:
+        """Whether there is a proposal for `replica`, which is led here. `stamp`: that of a draft made now."""
+        machine, wanted = replica.machine, self.settings.get(replica.id)
+        if wanted is None or replica.id in self._proposed or not isinstance(machine, PartitionMachine):
             return False
-        if group.folding.is_due(group):
+        if replica.compaction_state.is_due(replica):
             return False
-        command = self._command(group, machine, wanted, stamp[1], needed_from, held_bytes_max)
+        command = self._command(replica, machine, wanted, stamp[1], needed_from, held_bytes_max)
         if command is None:
             return False
 
         def done(_answer: object) -> None:
-            self._proposed.discard(group.id)
+            self._proposed.discard(replica.id)
 
         try:
-            group.propose_command(Proposal(commands.FOLD_VERSION, 0, commands.encode(command), stamp=stamp), done)
-        except RaftRefusal:
+            replica.propose_command(
+                Proposal(commands.COMPACT_COMMAND_VERSION, 0, commands.encode(command), stamp=stamp), done
+            )
+        except RaftError:
             return False  # leadership is being handed over, or the quorum is slow: the next round will do
-        self._proposed.add(group.id)
+        self._proposed.add(replica.id)
         return True
 
     def _command(
         self,
-        group: Replica,
+        replica: Replica,
         machine: PartitionMachine,
         wanted: Compaction,
         wall_ms: int,
         needed_from: LogIndex,
         held_bytes_max: int,
-    ) -> FoldCommand | None:
-        fold, base = machine.fold, group.folding.base
-        before, index = (Offset(0), LogIndex(1)) if fold is None else (fold.before, fold.index)
-        planned = plan_fold(
-            group.extents,
+    ) -> CompactCommand | None:
+        target, segment = machine.compaction_target, replica.compaction_state.segment
+        before, index = (Offset(0), LogIndex(1)) if target is None else (target.before, target.index)
+        planned = plan_compaction(
+            replica.extents,
             wanted,
             folded=before,
-            base_bytes=0 if base is None else base.size,
-            most=self._most(group.id, machine),
+            base_bytes=0 if segment is None else segment.size,
+            most=self._most(replica.id, machine),
             wall_ms=wall_ms,
             needed_from=needed_from,
             held_bytes_max=held_bytes_max,
             little_ms=self.little_ms,
         )
         gone = Offset(0)
-        if fold is not None and wanted.has_moved_keys:
-            gone = fold.deletions_before
-        elif fold is not None:
-            gone = old_deletions(fold, wall_ms, wanted.delete_retention_ms, group.extents.restored_ms)
-        if planned is None and (fold is None or gone == fold.deletions_before):
+        if target is not None and wanted.has_moved_keys:
+            gone = target.deletions_before
+        elif target is not None:
+            gone = old_deletions(target, wall_ms, wanted.delete_retention_ms, replica.extents.restored_ms)
+        if planned is None and (target is None or gone == target.deletions_before):
             return None
         if planned is not None:
             before, index = planned
-        return following(fold, before, index, gone, wall_ms)
+        return following(target, before, index, gone, wall_ms)
 
     def _most(self, group_id: GroupId, machine: PartitionMachine) -> Offset:
         """What queue groups have on their hands, or put off, is put aside before: it would hold the rest back."""
-        most, queues = machine.foldable_before(), machine.queues
+        most, queues = machine.compactable_before(), machine.queues
         if queues and most < (idle := min(machine.last_stable_offset, queues.done_below())):
             self._hold(group_id, idle)
         return most
@@ -209,39 +211,41 @@ class Expiry:
             self._oldest = {
                 one.generation: self._oldest[one.generation] for _, one in led if one.generation in self._oldest
             }
-            for group_id in sorted(group_id for group_id, group in led if group.folding.base is not None):
+            for group_id in sorted(
+                group_id for group_id, replica in led if replica.compaction_state.segment is not None
+            ):
                 await self.expire(group_id)
 
     async def expire(self, group_id: GroupId) -> bool:
         """Whether there is a proposal for the group."""
-        group, retention = self._replicas.group(group_id), self._replicas.maintenance.retention(group_id)
-        base = None if group is None else group.folding.base
-        if group is None or not retention or base is None or not base.records or not group.can_serve():
+        replica, retention = self._replicas.group(group_id), self._replicas.maintenance.retention(group_id)
+        segment = None if replica is None else replica.compaction_state.segment
+        if replica is None or not retention or segment is None or not segment.records or not replica.can_serve():
             return False
-        stamp = group.stamp(self._clock.tick(), self._clock.wall_ms())
+        stamp = replica.stamp(self._clock.tick(), self._clock.wall_ms())
         until_ms = stamp[1] - retention.age_ms if retention.age_ms else 0
-        if group.extents.restored_ms > until_ms:
+        if replica.extents.restored_ms > until_ms:
             until_ms = 0  # the time between a backup and its restore does not count
-        spare = base.size + group.extents.size - retention.size_bytes if retention.size_bytes else 0
-        generation = group.generation
+        spare = segment.size + replica.extents.size - retention.size_bytes if retention.size_bytes else 0
+        generation = replica.generation
         try:
-            find = partial(oldest_record, generation=generation, begin=self._oldest.get(generation, base.log_start))
+            find = partial(oldest_record, generation=generation, begin=self._oldest.get(generation, segment.log_start))
             begin = self._oldest[generation] = await self._reader.read(find, generation, "a base")
             work = partial(expired_before, generation=generation, until_ms=until_ms, spare=spare, begin=begin)
             start = await self._reader.read(work, generation, "a base")
         except RaftmqError:
             return False  # whoever folds, or reads, meets it too
-        if self._replicas.group(group_id) is not group or not group.can_serve():
+        if self._replicas.group(group_id) is not replica or not replica.can_serve():
             return False
         kept_from = self._replicas.maintenance.consumed_positions.kept_from(group_id, self._clock.tick())
         start = start if kept_from is None else min(start, kept_from)
-        if start <= group.machine.log_start_offset:
+        if start <= replica.machine.log_start_offset:
             return False
-        stamp = group.stamp(self._clock.tick(), self._clock.wall_ms())
+        stamp = replica.stamp(self._clock.tick(), self._clock.wall_ms())
         command = commands.encode(TrimCommand(start))
         try:
-            group.propose_command(Proposal(commands.VERSION, 0, command, stamp=stamp), lambda _: None)
-        except RaftRefusal:
+            replica.propose_command(Proposal(commands.VERSION, 0, command, stamp=stamp), lambda _: None)
+        except RaftError:
             return False
         self._replicas.touch(group_id)
         return True

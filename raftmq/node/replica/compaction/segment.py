@@ -1,6 +1,7 @@
 """The base of one replica: how records move into it from the log, and how they are read.
 
-What it holds is a pure function B(F, T, L) of the log and of three offsets, which only grow (``records.base.BaseRow``):
+What it holds is a pure function B(F, T, L) of the log and of three offsets, which only grow
+(``records.base.SegmentRow``):
 
 - F (`before`): of the records before F, the newest of each key, and those without a key;
 - T (`deletions_before`, at most F): but no deletion before T;
@@ -44,9 +45,9 @@ from raftmq.core.records.base import (
     KEY,
     RECORD,
     ROW,
-    BaseRow,
-    CorruptBase,
-    Indexed,
+    CorruptSegment,
+    KeyIndexEntry,
+    SegmentRow,
     WholeBatch,
     decode_kept,
     deletion_key,
@@ -79,11 +80,11 @@ Breathe = Callable[[], None]
 
 
 @frozen
-class FoldOrder:
+class CompactionStep:
     """One step for the base of a replica, as it was when this was made: exactly one of the three is to rise."""
 
     generation: Generation
-    base: BaseRow
+    segment: SegmentRow
     first: LogIndex
     """First entry of the log."""
     end: LogIndex = LogIndex(0)
@@ -100,39 +101,39 @@ class FoldOrder:
 class Slice:
     """What comes of an order: a part of it at least, or all."""
 
-    order: FoldOrder
-    base: BaseRow
+    order: CompactionStep
+    segment: SegmentRow
     rows: tuple[tuple[bytes, bytes | None], ...]
     """Changes of the base, its own row among them."""
     last: LogEntry | None = None
     """The last entry whose records have all moved: it and those before it leave the log."""
 
 
-def read_base(store: Store, generation: Generation) -> BaseRow | None:
+def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
     """The base of a generation. None: it has none. Raises StorageError."""
     (row,) = store.held_values(generation, [ROW])
     try:
-        return None if row is None else BaseRow.decode(row)
-    except CorruptBase as error:
+        return None if row is None else SegmentRow.decode(row)
+    except CorruptSegment as error:
         raise StorageError(f"generation {generation}: {error}") from error
 
 
-def make_slice(store: Store, order: FoldOrder, breathe: Breathe = lambda: None) -> Slice:
+def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: None) -> Slice:
     """Compute the next slice of `order`. `breathe` is called every now and then. Raises StorageError."""
     try:
-        if order.log_start > order.base.log_start:
-            return _Slicing(store, order, breathe).without_start()
-        if order.deletions_before > order.base.deletions_before:
-            return _Slicing(store, order, breathe).without_deletions()
-        return _Slicing(store, order, breathe).with_entries()
-    except CorruptBase as error:
+        if order.log_start > order.segment.log_start:
+            return _SliceBuilder(store, order, breathe).without_start()
+        if order.deletions_before > order.segment.deletions_before:
+            return _SliceBuilder(store, order, breathe).without_deletions()
+        return _SliceBuilder(store, order, breathe).with_entries()
+    except CorruptSegment as error:
         raise StorageError(f"generation {order.generation}: {error}") from error
 
 
-class _Slicing:
+class _SliceBuilder:
     """One slice in the making."""
 
-    def __init__(self, store: Store, order: FoldOrder, breathe: Breathe) -> None:
+    def __init__(self, store: Store, order: CompactionStep, breathe: Breathe) -> None:
         self._store = store
         self._order = order
         self._breathe = breathe
@@ -147,7 +148,7 @@ class _Slicing:
         """Move what the next entries hold. First they are reduced to the newest record of each key, so that a key which
         is written again and again costs the base one change a slice."""
         order = self._order
-        moving = _Moving(order)
+        moving = _MovedRecords(order)
         last: LogEntry | None = None
         entries = self._store.read_entries(order.generation, order.first, LogIndex(order.end - 1), SLICE_BYTES)
         for entry in entries:
@@ -158,19 +159,19 @@ class _Slicing:
             last = entry
             self._step()
         self._put(moving)
-        return self._done(replace(order.base, before=moving.before), last)
+        return self._done(replace(order.segment, before=moving.before), last)
 
-    def _put(self, moving: _Moving) -> None:
+    def _put(self, moving: _MovedRecords) -> None:
         """The one part that is done for each record that stays: it calls as little as it can."""
         found = list(moving.newest.items())
         keys = [hash_of_key(key) for key, _ in found]
         olds = self._store.held_values(self._order.generation, [KEY + key for key in keys])
-        put, log_start, size, digests = self._rows.append, self._order.base.log_start, 0, 0
+        put, log_start, size, digests = self._rows.append, self._order.segment.log_start, 0, 0
         for number, (key, (_, place), old) in enumerate(zip(keys, found, olds, strict=True)):
             if place.offset < log_start:
                 continue  # what it has replaced was older, and is gone
             if old is not None:
-                self._drop(Indexed.decode(old))
+                self._drop(KeyIndexEntry.decode(old))
             record = place.records[place.position]
             value, digest = encode_record(record, place.offset, place.wall_ms)
             is_deletion = not record.HasField("value")
@@ -194,12 +195,12 @@ class _Slicing:
 
     def _add(self, offset: Offset, value: bytes, digest: bytes, count: int = 1) -> None:
         """Of a record without a key, or of a batch."""
-        if offset >= self._order.base.log_start:
+        if offset >= self._order.segment.log_start:
             self._rows.append((record_key(offset), value))
             self._count(count, len(value), digest)
             self._step()
 
-    def _drop(self, old: Indexed) -> None:
+    def _drop(self, old: KeyIndexEntry) -> None:
         """The record, but not the row of its key."""
         self._count(-1, -old.size, old.hash)
         self._rows.append((record_key(old.offset), None))
@@ -211,23 +212,23 @@ class _Slicing:
     def without_deletions(self) -> Slice:
         """Take out the next deletions that have been there long enough."""
         order = self._order
-        found = self._range(DELETION, order.base.deletions_before, order.deletions_before)
+        found = self._range(DELETION, order.segment.deletions_before, order.deletions_before)
         keys = [KEY + key for _, key in found]
         rows = self._store.held_values(order.generation, keys)
         for (offset, _), key, row in zip(found, keys, rows, strict=True):
-            indexed = None if row is None else Indexed.decode(row)
+            indexed = None if row is None else KeyIndexEntry.decode(row)
             if indexed is None or indexed.offset != offset:
-                raise CorruptBase(f"the deletion at offset {offset} is not the newest record of its key")
+                raise CorruptSegment(f"the deletion at offset {offset} is not the newest record of its key")
             self._drop(indexed)
             self._rows.append((key, None))
             self._step()
         reached = order.deletions_before if len(found) < CHANGES_MAX else Offset(found[-1][0] + 1)
-        return self._done(replace(order.base, deletions_before=reached))
+        return self._done(replace(order.segment, deletions_before=reached))
 
     def without_start(self) -> Slice:
         """Take out the next records that lie before the start of the log."""
         order = self._order
-        found = self._range(RECORD, order.base.log_start, order.log_start)
+        found = self._range(RECORD, order.segment.log_start, order.log_start)
         for offset, value in found:
             kept = decode_kept(value)
             self._count(-kept.count, -len(value), hash_of_record(offset, value))
@@ -240,7 +241,7 @@ class _Slicing:
                         self._rows.append((deletion_key(offset), None))
             self._step()
         reached = order.log_start if len(found) < CHANGES_MAX else Offset(found[-1][0] + 1)
-        return self._done(replace(order.base, log_start=reached))
+        return self._done(replace(order.segment, log_start=reached))
 
     def _range(self, kind: bytes, begin: Offset, end: Offset) -> list[tuple[Offset, bytes]]:
         """The first rows of a kind from `begin` to `end`."""
@@ -265,9 +266,9 @@ class _Slicing:
         if self._steps % BREATHE_EVERY == 0:
             self._breathe()
 
-    def _done(self, reached: BaseRow, last: LogEntry | None = None) -> Slice:
-        base = reached.changed(self._records, self._bytes, self._digest)
-        return Slice(self._order, base, (*self._rows, (ROW, base.encode())), last)
+    def _done(self, reached: SegmentRow, last: LogEntry | None = None) -> Slice:
+        segment = reached.changed(self._records, self._bytes, self._digest)
+        return Slice(self._order, segment, (*self._rows, (ROW, segment.encode())), last)
 
 
 class _Place(NamedTuple):
@@ -279,11 +280,11 @@ class _Place(NamedTuple):
     position: int
 
 
-class _Moving:
+class _MovedRecords:
     """What entries, taken one after the other, give to a base: at most ``CHANGES_MAX`` records."""
 
-    def __init__(self, order: FoldOrder) -> None:
-        self.before = order.base.before
+    def __init__(self, order: CompactionStep) -> None:
+        self.before = order.segment.before
         """F, as it is after what was taken. It may lie within an entry."""
         self.newest: dict[bytes, _Place] = {}
         """By key."""
@@ -343,7 +344,7 @@ class _Moving:
 
 
 @frozen
-class Found:
+class SegmentRead:
     """What a reader gets."""
 
     batches: list[BatchRow]
@@ -360,44 +361,44 @@ def read_records(
     term: Term,
     *,
     exact_times: bool = False,
-) -> Found:
+) -> SegmentRead:
     """Batches from `offset` on, of the base, or, where that ends before, of the log up to `end`; one at least, if there
     is any, then until there are `max_bytes`. `term`: batches of the base have that of the log's first entry.
     `exact_times`: see ``sparse_batches``.
 
     While this looks into the log, what it looks for may move into the base: then it is there. Raises StorageError.
     """
-    from_base = partial(read_base_records, store, generation, offset, max_bytes, term, exact_times=exact_times)
-    found = from_base()
+    from_segment = partial(read_segment_records, store, generation, offset, max_bytes, term, exact_times=exact_times)
+    found = from_segment()
     if found is not None:
         return found
     try:
         batches = store.read_batches(generation, offset, end, max_bytes)
     except StorageError:
-        found = from_base()
+        found = from_segment()
         if found is None:
             raise
         return found
     if batches:
-        return Found(batches, batches[-1].next_offset)
-    return from_base() or Found([], offset)
+        return SegmentRead(batches, batches[-1].next_offset)
+    return from_segment() or SegmentRead([], offset)
 
 
-def read_base_records(
+def read_segment_records(
     store: Store, generation: Generation, offset: Offset, max_bytes: int, term: Term, *, exact_times: bool = False
-) -> Found | None:
+) -> SegmentRead | None:
     """The same, of the base alone. None: it does not reach so far.
 
     The base may change while it is read. Its row is read first, and no record behind it is given out. Whatever was
     replaced since, was replaced by a record behind it, which the reader has yet to come to.
     """
-    base = read_base(store, generation)
-    if base is None or offset >= base.before:
+    segment = read_segment(store, generation)
+    if segment is None or offset >= segment.before:
         return None
     batches: list[BatchRow] = []
     size = 0
     try:
-        rows = store.held(generation, record_key(offset), record_key(base.before))
+        rows = store.held(generation, record_key(offset), record_key(segment.before))
         for made in sparse_batches(rows, offset, exact_times=exact_times):
             size += len(made.header) + len(made.payload)
             if batches and size > max_bytes:
@@ -408,24 +409,24 @@ def read_base_records(
             )
             if size >= max_bytes:
                 break
-    except CorruptBase as error:
+    except CorruptSegment as error:
         raise StorageError(f"generation {generation}: {error}") from error
-    return Found(batches, batches[-1].next_offset if batches else base.before)
+    return SegmentRead(batches, batches[-1].next_offset if batches else segment.before)
 
 
 def first_since(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
     """The first record, of the base or the log, that was appended at `wall_ms` or later; None: there is none on disk.
     Raises StorageError."""
-    found = _in_base(store, generation, wall_ms)
+    found = _in_segment(store, generation, wall_ms)
     return store.offset_at(generation, wall_ms) if found is None else found
 
 
-def _in_base(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
+def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
     """Times never fall from one record to the next, so it is found by halving."""
-    base = read_base(store, generation)
-    if base is None:
+    segment = read_segment(store, generation)
+    if segment is None:
         return None
-    low, high, found = base.log_start, base.before, None
+    low, high, found = segment.log_start, segment.before, None
     while low < high:
         middle = Offset((low + high) // 2)
         first = next(store.held(generation, record_key(middle), record_key(high)), None)
@@ -435,7 +436,7 @@ def _in_base(store: Store, generation: Generation, wall_ms: int) -> Offset | Non
         offset = key_offset(first[0])
         try:
             is_late = decode_kept(first[1]).wall_ms >= wall_ms
-        except CorruptBase as error:
+        except CorruptSegment as error:
             raise StorageError(f"generation {generation}: {error}") from error
         if is_late:
             high, found = middle, offset
@@ -449,7 +450,7 @@ def oldest_record(store: Store, generation: Generation, begin: Offset) -> Offset
     first = next(store.held(generation, record_key(begin), KEY), None)
     try:
         return begin if first is None else key_offset(first[0])
-    except CorruptBase as error:
+    except CorruptSegment as error:
         raise StorageError(f"generation {generation}: {error}") from error
 
 
@@ -461,7 +462,7 @@ def expired_before(store: Store, generation: Generation, until_ms: int, spare: i
     for count, (key, value) in enumerate(store.held(generation, record_key(begin), KEY)):
         try:
             is_old = decode_kept(value).wall_ms <= until_ms
-        except CorruptBase as error:
+        except CorruptSegment as error:
             raise StorageError(f"generation {generation}: {error}") from error
         if not (is_old or spare >= len(value)) or count == EXPIRED_MAX:
             break
@@ -477,14 +478,14 @@ EXPIRED_MAX = 100_000
 # -- on its way to another replica -----------------------------------------------------------------------------------
 
 
-class HeldRows(Protocol):
+class SegmentStore(Protocol):
     """The part of a store in which bases lie."""
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]: ...
 
 
 def read_part(
-    store: HeldRows, generation: Generation, offset: Offset, max_bytes: int
+    store: SegmentStore, generation: Generation, offset: Offset, max_bytes: int
 ) -> tuple[tuple[Offset, bytes], ...]:
     """Records of the base from `offset` on, as they lie there: one at least, if there is any, then until there are
     `max_bytes`. Raises StorageError."""
@@ -498,13 +499,13 @@ def read_part(
     return tuple(found)
 
 
-class IncomingBase:
+class IncomingSegment:
     """A base that comes from another replica, or from a backup, record by record."""
 
     def __init__(self, row: bytes) -> None:
         """`row`: as the source has it. Raises CorruptEntry."""
         with _as_entries():
-            self.row = BaseRow.decode(row)
+            self.row = SegmentRow.decode(row)
         self._so_far = replace(self.row, records=0, size=0, digest=0)
         self._next = self.row.log_start
 
@@ -519,7 +520,7 @@ class IncomingBase:
         with _as_entries():
             for offset, value in records:
                 if not self._next <= offset < self.row.before:
-                    raise CorruptBase(f"offset {offset} came where {self._next} to {self.row.before} should be")
+                    raise CorruptSegment(f"offset {offset} came where {self._next} to {self.row.before} should be")
                 self._next = Offset(offset + 1)
                 kept, digest = decode_kept(value), hash_of_record(offset, value)
                 self._so_far = self._so_far.changed(kept.count, len(value), int.from_bytes(digest, "big"))
@@ -545,7 +546,7 @@ def _record(content: bytes) -> types_pb2.Record:
     try:
         return types_pb2.Record.FromString(content)
     except DecodeError:
-        raise CorruptBase("a record of a base cannot be read") from None
+        raise CorruptSegment("a record of a base cannot be read") from None
 
 
 @contextmanager
@@ -553,5 +554,5 @@ def _as_entries() -> Iterator[None]:
     """What is wrong with a base that was sent is told as what is wrong with entries."""
     try:
         yield
-    except CorruptBase as error:
+    except CorruptSegment as error:
         raise CorruptEntry(str(error)) from error

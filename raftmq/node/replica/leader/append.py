@@ -338,19 +338,19 @@ def nodes_of(members: Iterable[ReplicaId]) -> tuple[NodeId, ...]:
 class GroupFollowers:
     """What the leader of a group knows of its voters, by their answers and by what their nodes say."""
 
-    def __init__(self, group: Replica, nodes: NodeHeartbeats) -> None:
-        self._group = group
+    def __init__(self, replica: Replica, nodes: NodeHeartbeats) -> None:
+        self._replica = replica
         self._nodes = nodes
 
     def voters(self) -> Iterable[ReplicaId]:
         """Sorted."""
-        return self._group.voters()
+        return self._replica.voters()
 
     def match_index(self, member: ReplicaId) -> LogIndex:
-        return self._group.node.match_index(member)
+        return self._replica.node.match_index(member)
 
     def is_suspect(self, member: ReplicaId) -> bool:
-        return self._group.node.member_suspect(member)
+        return self._replica.node.member_suspect(member)
 
     def is_dead(self, member: ReplicaId) -> bool:
         return self._nodes.is_dead(member)

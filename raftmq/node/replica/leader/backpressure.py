@@ -49,7 +49,7 @@ class Backpressure:
         self.overflows.listen(self._full)
         self.full: dict[tuple[GroupId, str], Full] = {}
         """The last overflow of each partition, and of each queue group by its name; the partition's own is under ""."""
-        self.last_refusal: dict[GroupId, QueueFull] = {}
+        self.last_rejection: dict[GroupId, QueueFull] = {}
         """What the first of the producers that wait for room was answered last: it holds for the others, too."""
         self._positions = maintenance.consumed_positions
         self._clock = clock

@@ -95,8 +95,8 @@ class SettledBatches:
     that could change it. Other such batches may be in flight if they settle other records.
     """
 
-    def __init__(self, group: Replica, machine: PartitionMachine | None) -> None:
-        self._group = group
+    def __init__(self, replica: Replica, machine: PartitionMachine | None) -> None:
+        self._replica = replica
         self._machine = machine
         self._in_flight: deque[_InFlight] = deque()
         """Proposed, and maybe not applied yet."""
@@ -114,7 +114,7 @@ class SettledBatches:
         while self._in_flight and self._in_flight[0].at <= self._machine.applied_index:
             self._in_flight.popleft()
         effects = _effects(settled)
-        if self._group.commands or not all(effects.isdisjoint(other.effects) for other in self._in_flight):
+        if self._replica.commands or not all(effects.isdisjoint(other.effects) for other in self._in_flight):
             raise Unavailable("earlier verdicts on this partition are under way: try again", retry_after_ms=1)
         objection = self._machine.queues.objection(settled, stamp[0])
         if objection:
@@ -159,8 +159,8 @@ ADMISSION_TICKS = 16
 """For so long at most an admission holds for further requests with the same acks and limits."""
 
 
-def _as_api_error(refusal: raft.NotLeader | raft.TooMuchUncommitted) -> RaftmqError:
-    if isinstance(refusal, raft.NotLeader):
+def _as_api_error(error: raft.NotLeader | raft.TooMuchUncommitted) -> RaftmqError:
+    if isinstance(error, raft.NotLeader):
         return NoLeader("leadership is being handed over: try again")
     return Overloaded("too much is waiting for a quorum on this partition", retry_after_ms=OVERLOAD_RETRY_MS)
 
@@ -173,11 +173,11 @@ class PartitionLeader:
     """
 
     def __init__(
-        self, group: Replica, machine: PartitionMachine | None, nodes: NodeHeartbeats, now: Tick, lag_max: int
+        self, replica: Replica, machine: PartitionMachine | None, nodes: NodeHeartbeats, now: Tick, lag_max: int
     ) -> None:
-        self.group = group
-        self.term: Term = group.node.term
-        self.in_sync = InSyncSet(group.me, GroupFollowers(group, nodes), now, group.node.last_index, lag_max)
+        self.group = replica
+        self.term: Term = replica.node.term
+        self.in_sync = InSyncSet(replica.me, GroupFollowers(replica, nodes), now, replica.node.last_index, lag_max)
         self.pending_acks = PendingAcks()
         self.accumulator = BatchAccumulator()
         self.enlistments = Enlistments()
@@ -185,9 +185,9 @@ class PartitionLeader:
         """Replicas in sync, by the last notice to the other nodes."""
         self._machine = machine
         self._overlay = None if machine is None else Overlay(machine.producers, machine.message_ids)
-        self._last_seen = group.node.last_index
-        self._gate = DepthLimiter(group.id)
-        self._settled_batches = SettledBatches(group, machine)
+        self._last_seen = replica.node.last_index
+        self._gate = DepthLimiter(replica.id)
+        self._settled_batches = SettledBatches(replica, machine)
         self._admitted: tuple[Tick, Acks, int] | None = None
         """Time, acks and replicas in sync of the last admission of plain records."""
         self._shared_index = LogIndex(0)
@@ -246,12 +246,12 @@ class PartitionLeader:
             return
         try:
             decision = self._overlay.decide(batch, stamp[0])
-        except (OutOfOrderSequence, UnknownProducer) as refusal:
+        except (OutOfOrderSequence, UnknownProducer) as error:
             # The batch before it may be missing as nothing is taken now. Kafka's clients would take a gap for a loss,
             # and send what is stored already under other numbers.
             self._expect_room(self._settled_batches.draft(batch, stamp, request.settled))
             # A client believes this only of a leader that is as new as the one which acknowledged its last batch.
-            refusal.metadata["leader_epoch"] = str(self.term)
+            error.metadata["leader_epoch"] = str(self.term)
             raise
         if isinstance(decision, Duplicate):
             self._await_original(decision, append, now)
@@ -305,7 +305,7 @@ class PartitionLeader:
     def _make_room(self, batch: CheckedBatch, room: DepthContext, draft: Proposal) -> None:
         """Trim the log so far that `batch`, which is in `draft`, has room; or raise what refuses it. Nothing is trimmed
         for a batch that could not be appended then."""
-        group, stamp, machine = self.group, draft.stamp, self._machine
+        replica, stamp, machine = self.group, draft.stamp, self._machine
         assert machine is not None
         assert stamp is not None
         self._expect_room(draft)
@@ -314,7 +314,7 @@ class PartitionLeader:
             room = replace(room, kept_from=stable if room.kept_from is None else min(room.kept_from, stable))
         try:
             start = self._gate.admit(
-                batch, room, group.extents, machine.whole_from, group.end_offset, machine.applied_index, stamp[1]
+                batch, room, replica.extents, machine.whole_from, replica.end_offset, machine.applied_index, stamp[1]
             )
         except OverflowDropped as dropped:
             if batch.transaction:  # nothing of it is left out in silence
@@ -328,14 +328,14 @@ class PartitionLeader:
         """Raise what keeps `draft`, and a trim before it, out of the log now."""
         try:
             self.group.node.expect_room(draft.size + TRIM_BYTES_MAX)
-        except (raft.NotLeader, raft.TooMuchUncommitted) as refusal:
-            raise _as_api_error(refusal) from None
+        except (raft.NotLeader, raft.TooMuchUncommitted) as error:
+            raise _as_api_error(error) from None
 
     def _propose(self, draft: Proposal, kind: EntryKind = EntryKind.DATA) -> LogIndex:
         try:
             return self.group.propose(kind, draft)
-        except (raft.NotLeader, raft.TooMuchUncommitted) as refusal:
-            raise _as_api_error(refusal) from None
+        except (raft.NotLeader, raft.TooMuchUncommitted) as error:
+            raise _as_api_error(error) from None
 
     def _admit(self, acks: Acks, min_in_sync: int, now: Tick) -> None:
         """Raises what refuses any records now."""
@@ -448,7 +448,7 @@ class PartitionLeader:
         body = commands.encode(commands.WindowCommand(window))
         try:
             index = self.group.propose(EntryKind.COMMAND, Proposal(commands.VERSION, 0, body, stamp=stamp))
-        except raft.RaftRefusal:
+        except raft.RaftError:
             return False
         self._overlay.note_window(window, index, stamp[0])
         return True
@@ -487,9 +487,9 @@ class PartitionLeader:
             draft = Proposal(BATCH_VERSION, batch.count, batch.header_bytes, batch.payload, batch.crc, stamp)
             index = self._shared_index = self._propose(draft)
             self._shared_at, self._shared_in_flight, self._shared_by = now, True, len(appends)
-        except (NoLeader, Overloaded) as refusal:
+        except (NoLeader, Overloaded) as error:
             for append in appends:
-                append.done(type(refusal)(refusal.message, retry_after_ms=refusal.retry_after_ms))
+                append.done(type(error)(error.message, retry_after_ms=error.retry_after_ms))
             return
         for append in appends:
             self._await_ack(self._pending_ack(append, index, offset, now, stamp[1]), now)
@@ -498,8 +498,8 @@ class PartitionLeader:
     def _still_admits(self, append: PendingAppend, now: Tick) -> bool:
         try:
             self._admit_like_last(append, now, 1)
-        except RaftmqError as refusal:
-            append.done(refusal)
+        except RaftmqError as error:
+            append.done(error)
             return False
         return True
 

@@ -18,7 +18,7 @@ FALLS = 128
 """... and downwards, of samples that come with every heartbeat."""
 
 
-class Lateness:
+class LoopLag:
     """How late an event loop is with what it does, in milliseconds, as an estimate for what comes next. `most`: no
     sample counts for more, however long a machine was suspended."""
 
@@ -50,13 +50,13 @@ AHEAD = 3
 """So many heartbeats may be under way to a node without an acknowledgement."""
 
 
-class Answers:
-    """What one other node has acknowledged of the heartbeats that it was sent. `most`: see ``Lateness``."""
+class HeartbeatAcks:
+    """What one other node has acknowledged of the heartbeats that it was sent. `most`: see ``LoopLag``."""
 
     __slots__ = ("asked_at", "last", "lateness", "newest", "timed")
 
     def __init__(self, most: int) -> None:
-        self.lateness = Lateness(most)
+        self.lateness = LoopLag(most)
         self.newest = 0
         """Sequence of the newest heartbeat."""
         self.asked_at = Tick(0)
@@ -70,7 +70,7 @@ class Answers:
         return self.newest - self.last
 
 
-class Patience:
+class AdaptiveTimeout:
     """How long a node waits for others before it takes them for gone: as long as they, and it itself, have been late.
 
     A fixed election timeout fits machines that are never busy for so long. Where processes get the processor late,
@@ -102,8 +102,8 @@ class Patience:
         self._heartbeats = heartbeats
         self.next_beat = Tick(0)
         """When heartbeats are due."""
-        self._own = Lateness(self._most)
-        self._answers: dict[NodeId, Answers] = {}
+        self._own = LoopLag(self._most)
+        self._answers: dict[NodeId, HeartbeatAcks] = {}
         self._of: dict[NodeId, int] = {}
         self._majority = self._least
         self.shortest = self._least
@@ -124,7 +124,7 @@ class Patience:
         own = self._own.expected
         heartbeats.lateness = own
         nodes = heartbeats.nodes
-        self._answers = {node: self._answers.get(node) or Answers(self._most) for node in nodes}
+        self._answers = {node: self._answers.get(node) or HeartbeatAcks(self._most) for node in nodes}
         self._of = {
             node: self._timeout(max(own + heartbeats.peer(node).lateness, answers.lateness.expected))
             for node, answers in self._answers.items()

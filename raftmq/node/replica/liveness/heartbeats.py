@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING
 from raftmq.common.ids import BootCount, GroupId, NodeId, ReplicaId, StoreId, Term, Tick
 from raftmq.core.raft.config import RaftConfig
 from raftmq.node.interfaces import Clock, DiskLevel, NodeHeartbeat, NodeHeartbeatAck, PeerInfo
-from raftmq.node.replica.liveness.election_timeout import Patience
-from raftmq.node.replica.liveness.led_sets import LedHere, differences
+from raftmq.node.replica.liveness.election_timeout import AdaptiveTimeout
+from raftmq.node.replica.liveness.led_sets import LedGroups, differences
 
 if TYPE_CHECKING:
     from raftmq.node.replica.replica import Replica
@@ -64,7 +64,7 @@ class PeerState:
     unacked: int = 0
     """Sequence of a heartbeat that is acknowledged with the next one the other way; 0: there is none."""
     # as the one who leads
-    led: LedHere = field(default_factory=LedHere)
+    led: LedGroups = field(default_factory=LedGroups)
     takes_changes: bool = False
     acked_version: int = 0
     acked: Tick = NEVER
@@ -72,7 +72,7 @@ class PeerState:
     sequence: int = 0
 
 
-_STRANGER = PeerState()
+_UNKNOWN_PEER = PeerState()
 
 
 class NodeHeartbeats:
@@ -86,7 +86,7 @@ class NodeHeartbeats:
         self.downgrade_window_ms = 0
         """How long this node wants the cluster version to stay after an upgrade; 0: until an operator raises it."""
         self.lateness = 0
-        """How late this node expects to be, in milliseconds: see ``Patience``."""
+        """How late this node expects to be, in milliseconds: see ``AdaptiveTimeout``."""
         self.kafka_address: tuple[str, int] | None = None
         """Where Kafka's clients reach this node; to be set before the first heartbeat. None: nowhere."""
         self._shaken: Callable[[NodeId, Collection[GroupId] | None], None] = lambda node, groups: None
@@ -116,7 +116,7 @@ class NodeHeartbeats:
             self._first_version = max(self._first_version, self._peers.pop(gone).led.version + 1)
         for node in nodes:
             if node not in self._peers:
-                self._peers[node] = PeerState(led=LedHere(self._first_version))
+                self._peers[node] = PeerState(led=LedGroups(self._first_version))
 
     @property
     def nodes(self) -> list[NodeId]:
@@ -124,7 +124,7 @@ class NodeHeartbeats:
 
     def peer(self, node: NodeId) -> PeerState:
         """What is known of `node`, to be read only."""
-        return self._peers.get(node, _STRANGER)
+        return self._peers.get(node, _UNKNOWN_PEER)
 
     # -- what this node leads --------------------------------------------------------------------------------------
 
@@ -297,10 +297,10 @@ class NodeHeartbeats:
 
     # -- questions ---------------------------------------------------------------------------------------------------
 
-    def last_contact(self, group: Replica, member: ReplicaId) -> Tick:
+    def last_contact(self, replica: Replica, member: ReplicaId) -> Tick:
         """When `member` was last known to follow the leader here, or to be the leader that is followed here."""
-        contact = self.follower_contact if group.is_leader else self.leader_contact
-        return contact(group.id, group.node.term, member)
+        contact = self.follower_contact if replica.is_leader else self.leader_contact
+        return contact(replica.id, replica.node.term, member)
 
     def leader_contact(self, group: GroupId, term: Term, leader: ReplicaId) -> Tick:
         """When `leader` was last known to lead `group` in `term`."""
@@ -332,9 +332,9 @@ class NodeHeartbeats:
         """Milliseconds since `node` was heard last; far more than any timeout if it never was."""
         return now - self.peer(node).heard
 
-    def is_gone(self, member: ReplicaId, now: Tick, patience: int) -> bool:
-        """Its process is known to be gone, or was not heard of for longer than `patience`."""
-        return self.is_dead(member) or self.silence(member.node, now) > patience
+    def is_gone(self, member: ReplicaId, now: Tick, adaptive_timeout: int) -> bool:
+        """Its process is known to be gone, or was not heard of for longer than `adaptive_timeout`."""
+        return self.is_dead(member) or self.silence(member.node, now) > adaptive_timeout
 
 
 STALL = 3
@@ -351,8 +351,8 @@ class ReplicaTimers:
         heap ──due──> tick ──nothing──> resting on nodes ──one of them is silent, or shaken; or an input──> heap
 
     Nothing is decided later than without that. A node that was heard lately, at every look, can be the reason of no
-    election; once it was silent for `patience` ticks, all that rests on it is back in the heap before the first of
-    their timers runs out. What the node's word is worth for a group may also change by what the node says, which
+    election; once it was silent for `adaptive_timeout` ticks, all that rests on it is back in the heap before the first
+    of their timers runs out. What the node's word is worth for a group may also change by what the node says, which
     ``on_less_contact`` reports, or by what is done with the group, which is an input, and ``reschedule`` follows. Nor
     is anything decided sooner: a group takes in how lately it heard of the node while that still counts.
 
@@ -361,8 +361,8 @@ class ReplicaTimers:
 
     ``_scheduled`` says which entry of the heap counts for a group; the others were overtaken, and are skipped.
 
-    `touch` is called with groups that have something to do. `patience`: of this node; without it, as where nobody is
-    ever late.
+    `touch` is called with groups that have something to do. `adaptive_timeout`: of this node; without it, as where
+    nobody is ever late.
     """
 
     def __init__(
@@ -372,14 +372,14 @@ class ReplicaTimers:
         clock: Clock,
         touch: Callable[[GroupId], None],
         config: RaftConfig,
-        patience: Patience | None = None,
+        adaptive_timeout: AdaptiveTimeout | None = None,
     ) -> None:
         self._hosted = hosted
         self._heartbeats = heartbeats
         self._clock = clock
         self._touch = touch
         self._interval = config.heartbeat_interval
-        self._patience = patience or Patience(config, heartbeats)
+        self._adaptive_timeout = adaptive_timeout or AdaptiveTimeout(config, heartbeats)
         self._ticked = clock.tick()
         self._listens_until: Tick | None = None
         """None: it does not have to."""
@@ -389,9 +389,9 @@ class ReplicaTimers:
         """By node that they rest on. Those that were scheduled since may still be here."""
         heartbeats.on_less_contact(self.wake)
 
-    def reschedule(self, group: Replica) -> None:
+    def reschedule(self, replica: Replica) -> None:
         """Its deadline may be another one now."""
-        wanted, group_id = group.deadline(), group.id
+        wanted, group_id = replica.deadline(), replica.id
         if wanted != self._scheduled.get(group_id):
             if wanted is None:
                 del self._scheduled[group_id]
@@ -454,14 +454,14 @@ class ReplicaTimers:
     def _heard_since(self, now: Tick) -> Tick:
         """How long a node may be silent while groups rest on it. With the time between two heartbeats it must be less
         than the shortest election timeout that any group has now."""
-        return Tick(now - self._patience.shortest + 2 * self._interval)
+        return Tick(now - self._adaptive_timeout.shortest + 2 * self._interval)
 
-    def _rests(self, group: Replica, since: Tick) -> bool:
-        nodes = {member.node for member in group.idle_while_alive(since)}
+    def _rests(self, replica: Replica, since: Tick) -> bool:
+        nodes = {member.node for member in replica.idle_while_alive(since)}
         if not nodes or not all(self._heartbeats.is_steady(node, since) for node in nodes):
             return False
         for node in nodes:
-            self._resting.setdefault(node, set()).add(group.id)
+            self._resting.setdefault(node, set()).add(replica.id)
         return True
 
     def _due(self, now: Tick) -> list[Replica]:

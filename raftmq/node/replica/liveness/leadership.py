@@ -40,17 +40,17 @@ class Barriers:
         self._serving: dict[GroupId, list[Callable[[bool], None]]] = {}
         self._watches: dict[GroupId, dict[int, tuple[Offset, bool, Callable[[bool], None]]]] = {}
 
-    def barrier(self, group: Replica, now: Tick, done: Callable[[bool], None]) -> None:
+    def barrier(self, replica: Replica, now: Tick, done: Callable[[bool], None]) -> None:
         """Ask. The caller must see to it that the group is looked at in the next round."""
         number = next(self._numbers)
-        self._asked[number] = (group.id, done)
+        self._asked[number] = (replica.id, done)
         try:
-            group.node.read_index(number, now)
+            replica.node.read_index(number, now)
         except NotLeader:
             del self._asked[number]
             done(False)
 
-    def granted(self, group: Replica, number: int, index: LogIndex | None) -> None:
+    def granted(self, replica: Replica, number: int, index: LogIndex | None) -> None:
         """The core confirmed the read at `index`, or never will (None)."""
         asked = self._asked.pop(number, None)
         if asked is None:
@@ -58,33 +58,33 @@ class Barriers:
         if index is None:
             asked[1](False)
         else:
-            heappush(self._applying.setdefault(group.id, []), (index, number, asked[1]))
+            heappush(self._applying.setdefault(replica.id, []), (index, number, asked[1]))
 
-    def watch(self, group: Replica, offset: Offset, done: Callable[[bool], None], *, stable: bool = True) -> int:
+    def watch(self, replica: Replica, offset: Offset, done: Callable[[bool], None], *, stable: bool = True) -> int:
         """Call ``done`` as soon as the record at `offset` is committed, and (`stable`) no transaction before it is
         open. Returns a number for ``unwatch``."""
         number = next(self._numbers)
-        self._watches.setdefault(group.id, {})[number] = (offset, stable, done)
+        self._watches.setdefault(replica.id, {})[number] = (offset, stable, done)
         return number
 
     def unwatch(self, group_id: GroupId, number: int) -> None:
         """The caller no longer waits. Does nothing if ``done`` was called."""
         self._watches.get(group_id, {}).pop(number, None)
 
-    def when_serving(self, group: Replica, done: Callable[[bool], None]) -> None:
+    def when_serving(self, replica: Replica, done: Callable[[bool], None]) -> None:
         """Call ``done`` as soon as this new leader has applied its term's first entry."""
-        self._serving.setdefault(group.id, []).append(done)
+        self._serving.setdefault(replica.id, []).append(done)
 
-    def progressed(self, group: Replica) -> None:
-        if group.id in self._serving and group.can_serve():
-            for done in self._serving.pop(group.id):
+    def progressed(self, replica: Replica) -> None:
+        if replica.id in self._serving and replica.can_serve():
+            for done in self._serving.pop(replica.id):
                 done(True)
-        applying = self._applying.get(group.id)
-        while applying and applying[0][0] <= group.machine.applied_index:
+        applying = self._applying.get(replica.id)
+        while applying and applying[0][0] <= replica.machine.applied_index:
             heappop(applying)[2](True)
-        watches = self._watches.get(group.id)
+        watches = self._watches.get(replica.id)
         if watches:
-            ends = group.machine.next_offset, group.machine.last_stable_offset
+            ends = replica.machine.next_offset, replica.machine.last_stable_offset
             for number in [number for number, (offset, stable, _) in watches.items() if offset < ends[stable]]:
                 watches.pop(number)[2](True)
 
@@ -112,29 +112,29 @@ class ReplicaEvents:
     def leader_known(self, notice: LeaderNotice) -> None:
         """Another leader, or another in-sync set, of a group is known."""
 
-    def group_progressed(self, group: Replica) -> None:
+    def group_progressed(self, replica: Replica) -> None:
         """A replica on this node applied something, or its role changed."""
 
     def snapshot_ordered(self, order: SnapshotFetch) -> None:
         """Fetch a snapshot: its parts go to ``ReplicaManager.installer``."""
 
-    def campaign_began(self, group: Replica) -> None:
+    def campaign_began(self, replica: Replica) -> None:
         """A replica on this node asks for votes in a new term. (A pre-vote that fails begins none.)"""
 
-    def leadership_began(self, group: Replica) -> None:
+    def leadership_began(self, replica: Replica) -> None:
         """A replica on this node was elected."""
 
-    def leadership_ended(self, group: Replica) -> None:
+    def leadership_ended(self, replica: Replica) -> None:
         """A replica on this node leads no more, or leads in another term now."""
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
         """What this node held of the group is damaged; its replica begins with nothing, suspect."""
 
-    def history_conflict(self, group: Replica, conflict: str) -> None:
+    def history_conflict(self, replica: Replica, conflict: str) -> None:
         """The other replicas contradict what is committed on this node; ``replica_started_over`` follows if it can."""
 
-    def replica_halted(self, group: Replica) -> None:
-        """A replica on this node takes no further part; ``group.halted`` says why."""
+    def replica_halted(self, replica: Replica) -> None:
+        """A replica on this node takes no further part; ``replica.halted`` says why."""
 
 
 class LeaderTable:
@@ -169,78 +169,78 @@ class LeaderTable:
 
     # -- leaderships -------------------------------------------------------------------------------------------------
 
-    def changed(self, group: Replica) -> bool:
+    def changed(self, replica: Replica) -> bool:
         """Role, term or leader is another. Returns whether a leadership began."""
-        leads = group.is_leader
-        if group.leadership is not None and (not leads or group.leadership.term != group.node.term):
-            self.end(group)
+        leads = replica.is_leader
+        if replica.leadership is not None and (not leads or replica.leadership.term != replica.node.term):
+            self.end(replica)
         if not leads:
-            self._barriers.follows(group.id)
-        self._heartbeats.term_changed(group.id)
-        if group.halted is not None:
-            self._events.replica_halted(group)
-        elif group.node.role is Role.CANDIDATE:
-            self._events.campaign_began(group)
-        begins = leads and group.leadership is None
+            self._barriers.follows(replica.id)
+        self._heartbeats.term_changed(replica.id)
+        if replica.halted is not None:
+            self._events.replica_halted(replica)
+        elif replica.node.role is Role.CANDIDATE:
+            self._events.campaign_began(replica)
+        begins = leads and replica.leadership is None
         if begins:
-            machine = group.machine if isinstance(group.machine, PartitionMachine) else None
-            group.leadership = PartitionLeader(group, machine, self._heartbeats, self._clock.tick(), self._lag_max)
-            self.led[group.id] = group
+            machine = replica.machine if isinstance(replica.machine, PartitionMachine) else None
+            replica.leadership = PartitionLeader(replica, machine, self._heartbeats, self._clock.tick(), self._lag_max)
+            self.led[replica.id] = replica
             if machine is None:
-                self.coordinated[group.id] = group
+                self.coordinated[replica.id] = replica
                 for began in self.on_coordinating:
                     began()
-            self._events.leadership_began(group)
-        leader = group.node.leader
+            self._events.leadership_began(replica)
+        leader = replica.node.leader
         if leader is not None and not leads:
-            self.learn(LeaderNotice(group.id, group.node.term, leader.node, ()))
+            self.learn(LeaderNotice(replica.id, replica.node.term, leader.node, ()))
         return begins
 
-    def end(self, group: Replica) -> None:
+    def end(self, replica: Replica) -> None:
         """This node no longer leads the group."""
-        if group.leadership is not None:
-            self._heartbeats.unlead(group.id)
-            group.leadership.lost()
-            group.leadership = None
-            del self.led[group.id]
-            self.coordinated.pop(group.id, None)
-            self._vouched.pop(group.id, None)
-            self._events.leadership_ended(group)
-        self._barriers.lost(group.id)
+        if replica.leadership is not None:
+            self._heartbeats.unlead(replica.id)
+            replica.leadership.lost()
+            replica.leadership = None
+            del self.led[replica.id]
+            self.coordinated.pop(replica.id, None)
+            self._vouched.pop(replica.id, None)
+            self._events.leadership_ended(replica)
+        self._barriers.lost(replica.id)
 
-    def progressed(self, group: Replica) -> None:
+    def progressed(self, replica: Replica) -> None:
         """Something was persisted, committed, applied or acknowledged in a group that is led here."""
-        assert group.leadership is not None
-        if group.node.membership.all != self._vouched.get(group.id):
-            self.vouch(group)
+        assert replica.leadership is not None
+        if replica.node.membership.all != self._vouched.get(replica.id):
+            self.vouch(replica)
         now = self._clock.tick()
-        group.leadership.progressed(now)
-        if not group.leadership.all_in_sync:  # replicas leave by what ``tick`` is called for
-            self._announce(group, now)
+        replica.leadership.progressed(now)
+        if not replica.leadership.all_in_sync:  # replicas leave by what ``tick`` is called for
+            self._announce(replica, now)
 
-    def vouch(self, group: Replica) -> None:
+    def vouch(self, replica: Replica) -> None:
         """If this group is led here, let the heartbeats say so to every node that has a replica of it."""
-        if group.leadership is not None:
-            members = self._vouched[group.id] = group.node.membership.all
+        if replica.leadership is not None:
+            members = self._vouched[replica.id] = replica.node.membership.all
             nodes = {member.node for member in members} - {self._me}
-            self._heartbeats.lead(group.id, group.leadership.term, nodes)
+            self._heartbeats.lead(replica.id, replica.leadership.term, nodes)
 
-    def tick(self, group: Replica, now: Tick) -> None:
+    def tick(self, replica: Replica, now: Tick) -> None:
         """Time has passed, or another node is relied upon less: the in-sync set may be smaller."""
-        if group.leadership is not None:
-            group.leadership.tick(now)
-            self._announce(group, now)
+        if replica.leadership is not None:
+            replica.leadership.tick(now)
+            self._announce(replica, now)
 
     # -- notices -----------------------------------------------------------------------------------------------------
 
-    def _announce(self, group: Replica, now: Tick) -> None:
+    def _announce(self, replica: Replica, now: Tick) -> None:
         """Announce the leader and the replicas in sync to every node, if they are not what was announced last."""
-        leadership = group.leadership
-        if leadership is None or not group.can_serve():
+        leadership = replica.leadership
+        if leadership is None or not replica.can_serve():
             return
         members = tuple(leadership.in_sync.members(now))
         if leadership.announce(members):
-            notice = LeaderNotice(group.id, leadership.term, self._me, nodes_of(members), self.news + 1)
+            notice = LeaderNotice(replica.id, leadership.term, self._me, nodes_of(members), self.news + 1)
             self._untold[notice.group] = notice
             self.learn(notice)
 
@@ -328,11 +328,11 @@ class ElectionLimiter:
         """It is new, and `first` should lead it."""
         self._first_word[group_id] = first, FIRST_WORD, self._heartbeats.peer(first.node).held_version
 
-    def entered(self, group: Replica) -> None:
-        """The term of `group` may be another: with its first one it is new no more."""
-        if group.node.term:
-            self._new.pop(group.id, None)
-            self._first_word.pop(group.id, None)
+    def entered(self, replica: Replica) -> None:
+        """The term of `replica` may be another: with its first one it is new no more."""
+        if replica.node.term:
+            self._new.pop(replica.id, None)
+            self._first_word.pop(replica.id, None)
 
     def forget(self, group_id: GroupId) -> None:
         """The group is gone."""
@@ -344,19 +344,19 @@ class ElectionLimiter:
         """Whether groups wait for a slot, which ``hold_next`` would give them."""
         return bool(self._waiting)
 
-    def campaign_allowed(self, group: Replica, now: Tick) -> bool:
+    def campaign_allowed(self, replica: Replica, now: Tick) -> bool:
         """Whether it has a place now. If not, it waits for ``hold_next``, or has let another go first."""
-        if group.id == CONTROLLER_GROUP or not self._can_win(group, now):
+        if replica.id == CONTROLLER_GROUP or not self._can_win(replica, now):
             return True
-        if group.id in self._standing:
+        if replica.id in self._standing:
             return True
-        if self._lets_go_first(group.id, now):
+        if self._lets_go_first(replica.id, now):
             return False
         if not self._has_place(now):
-            self._waiting.setdefault(group.id, group.node.term)
+            self._waiting.setdefault(replica.id, replica.node.term)
             return False
-        self._waiting.pop(group.id, None)
-        self._standing[group.id] = now
+        self._waiting.pop(replica.id, None)
+        self._standing[replica.id] = now
         return True
 
     def hold_next(self, now: Tick) -> list[GroupId]:
@@ -408,13 +408,13 @@ class ElectionLimiter:
         node = self._hosted[group_id].node
         return node.leader is None and node.term == term
 
-    def _can_win(self, group: Replica, now: Tick) -> bool:
-        patience = self._timeout()
+    def _can_win(self, replica: Replica, now: Tick) -> bool:
+        timeout = self._timeout()
 
         def is_there(member: ReplicaId) -> int:
-            return member == group.me or not self._heartbeats.is_gone(member, now, patience)
+            return member == replica.me or not self._heartbeats.is_gone(member, now, timeout)
 
-        return bool(quorum_value(group.node.membership, is_there))
+        return bool(quorum_value(replica.node.membership, is_there))
 
     def _clear(self, now: Tick) -> None:
         """Take back the places of those that need none any more."""
@@ -431,7 +431,7 @@ class ElectionLimiter:
             self._places = max(PLACES_MIN, self._places // 2)
 
 
-def _stands(group: Replica) -> bool:
+def _stands(replica: Replica) -> bool:
     """A leader does until its majority has heard of it."""
-    role = group.node.role
-    return role in (Role.PRE_CANDIDATE, Role.CANDIDATE) or (role is Role.LEADER and not group.can_serve())
+    role = replica.node.role
+    return role in (Role.PRE_CANDIDATE, Role.CANDIDATE) or (role is Role.LEADER and not replica.can_serve())

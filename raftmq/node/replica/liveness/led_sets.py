@@ -20,7 +20,7 @@ _REMEMBERED = 64
 """Changes, beyond as many as the set has groups."""
 
 
-class LedHere:
+class LedGroups:
     """The groups that this node leads and one other node holds."""
 
     def __init__(self, version: int = 1) -> None:

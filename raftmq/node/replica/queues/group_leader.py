@@ -31,7 +31,7 @@ from raftmq.core.partition.queues.commands import (
     Granted,
     QueueAnswer,
     QueueOp,
-    Refused,
+    Rejected,
     Settle,
     SettleKind,
     Status,
@@ -73,7 +73,7 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger(__name__)
 
-PATIENCE_S = 3.0
+TIMEOUT_S = 3.0
 HELD_MS = 250
 """A call that waits for an enqueue or a sweep is looked at again after so long at the latest: that may have failed."""
 GRANT_TIMEOUT_MS = 5_000
@@ -368,7 +368,7 @@ class QueueGroupLeader:
             raise NotReady(f"a transaction is open that began before offset {offset}", field="offset")
         await self.lookahead.through(offset, timeout_ms)
         (answer,) = await leader.execute_all([commands.Cancel(self.queue, offset)], timeout_ms)
-        if not isinstance(answer, Refused):
+        if not isinstance(answer, Rejected):
             return True
         state, batch = self.state, await leader.records.attempt(offset)
         if state is None or offset in state.open or isinstance(batch, RaftmqError):
@@ -577,7 +577,7 @@ def due_in_ms(state: QueueGroup, tick: int, wall_ms: int) -> int | None:
 
 
 def _is_patient(call: PendingReceive) -> bool:
-    return asyncio.get_running_loop().time() < call.arrived + PATIENCE_S
+    return asyncio.get_running_loop().time() < call.arrived + TIMEOUT_S
 
 
 def _until(at: int | None, now: int) -> int | None:

@@ -23,7 +23,7 @@ from raftmq.core.metadata.queue_groups import QueueGroupRecord
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.partition.queues.commands import Drop, Hold, Overflowed
 from raftmq.core.partition.queues.group import Now
-from raftmq.core.raft.errors import RaftRefusal
+from raftmq.core.raft.errors import RaftError
 from raftmq.errors import RaftmqError
 from raftmq.node.replica.clock_checkpoints import tick_draft
 from raftmq.node.replica.leader.depth import QueueGroupDepth, rooms
@@ -163,7 +163,7 @@ class QueueMaintenance:
 
         try:
             replica.propose_command(tick_draft(stamp), applied)
-        except RaftRefusal:
+        except RaftError:
             return  # the next run will do
         self._ticking.add(partition)
         self._replicas.touch(partition)

@@ -44,7 +44,7 @@ from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 from raftmq.node.replica.queues.pending_receives import ReceiveRetries
 from raftmq.node.replica.queues.records import RecordCache, Records, without_messages
 from raftmq.node.replica.queues.settings import SettingsContext
-from raftmq.node.replica.reading import Sight, complete_future
+from raftmq.node.replica.reading import Visibility, complete_future
 from raftmq.node.replica.replica import Replica
 
 _log = structlog.get_logger(__name__)
@@ -192,8 +192,8 @@ class QueueLeader:
                 return
             try:
                 append()
-            except (RaftmqError, AlreadyProcessed) as refusal:
-                appended.set_exception(refusal)
+            except (RaftmqError, AlreadyProcessed) as rejection:
+                appended.set_exception(rejection)
             else:
                 appended.set_result(None)
 
@@ -373,7 +373,7 @@ class QueueLeader:
         return self.machine.last_stable_offset
 
     async def _read(self, offset: Offset, max_bytes: int) -> list[BatchRow]:
-        found = await self.partitions.fetch(self.partition, offset, max_bytes, 1, 0, Sight.DECIDED)
+        found = await self.partitions.fetch(self.partition, offset, max_bytes, 1, 0, Visibility.DECIDED)
         if not found.aborted:
             return found.batches
         return [batch if is_seen(batch, found.aborted) else without_messages(batch) for batch in found.batches]

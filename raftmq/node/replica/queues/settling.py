@@ -13,8 +13,8 @@ from raftmq.core.partition.queues.commands import (
     Extend,
     Extended,
     QueueAnswer,
-    Refusal,
-    Refused,
+    Rejected,
+    RejectReason,
     Reserve,
     Retime,
     Retimed,
@@ -55,7 +55,7 @@ async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Stat
         for (lease, secret), positions in leases.items()
     ]  # fmt: skip
     answers = await group.leader.execute_all(ops, request.timeout_ms, request.enlistment)
-    if Refused(Refusal.FENCED) in answers:
+    if Rejected(RejectReason.FENCED) in answers:
         raise NotReady("the transaction has ended here, or the one before it has not: try again", field="transaction")
     return statuses_of(len(request.tokens), leases, answers)
 

@@ -15,11 +15,11 @@ from contextlib import aclosing, contextmanager
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex
 from raftmq.errors import DataLoss, NotReady, Overloaded, PreconditionFailed
-from raftmq.node.interfaces import ReplicaRow, SnapshotBase, SnapshotEntries, SnapshotPart, StorageError
+from raftmq.node.interfaces import ReplicaRow, SnapshotEntries, SnapshotPart, SnapshotSegment, StorageError
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.outgoing import PART_BYTES, OutgoingSnapshot, capture_snapshot
-from raftmq.node.replica.snapshots.transfer import LogReader, base_parts, size_of
+from raftmq.node.replica.snapshots.transfer import LogReader, segment_parts, size_of
 
 AT_ONCE = 4
 """States that are sent, and parts of logs that are read, at the same time: as many as one backup asks for. Others are
@@ -44,7 +44,7 @@ class LogCopies:
         self._replicas = replicas
         self._reader = reader
         self._bytes_per_s = bytes_per_s
-        self._paid_until = 0.0
+        self._throttled_until = 0.0
         """By the loop's clock: when what was read is paid off."""
         self._states = _Places("states")
         self._logs = _Places("logs")
@@ -57,30 +57,30 @@ class LogCopies:
         Raises Overloaded, DataLoss, and NotReady where this replica does not come to such a moment soon.
         """
         with self._states.taken():
-            group, cut = await self._cut(group_id, at_least)
-            with group.folding.held():
+            replica, cut = await self._cut(group_id, at_least)
+            with replica.compaction_state.held():
                 yield cut.head
                 for part in cut.ending(PART_BYTES):
                     yield part
-                if cut.has_base or group_id == CONTROLLER_GROUP:
-                    async with aclosing(self._compacted(group, cut)) as parts:
+                if cut.has_segment or group_id == CONTROLLER_GROUP:
+                    async with aclosing(self._compacted(replica, cut)) as parts:
                         async for compacted in parts:
                             yield compacted
-            if cut.has_base:
+            if cut.has_segment:
                 self._replicas.touch(group_id)  # its base has stood still
 
     async def _compacted(
-        self, group: Replica, cut: OutgoingSnapshot
-    ) -> AsyncGenerator[SnapshotBase | SnapshotEntries, None]:
-        async with aclosing(base_parts(self._reader, cut.generation, PART_BYTES)) as records:
+        self, replica: Replica, cut: OutgoingSnapshot
+    ) -> AsyncGenerator[SnapshotSegment | SnapshotEntries, None]:
+        async with aclosing(segment_parts(self._reader, cut.generation, PART_BYTES)) as records:
             async for part in records:
-                await self._pay(size_of(part))
+                await self._throttle(size_of(part))
                 yield part
         index, last = cut.head.raft_start, cut.head.meta.index
         while index <= last:
-            entries = (await self.entries(group.id, index, last, PART_BYTES)).entries
+            entries = (await self.entries(replica.id, index, last, PART_BYTES)).entries
             if not entries.entries:
-                raise NotReady(f"the log of group {group.id} was trimmed, or replaced by a snapshot, under the read")
+                raise NotReady(f"the log of group {replica.id} was trimmed, or replaced by a snapshot, under the read")
             index = LogIndex(entries.entries[-1].index + 1)
             yield entries
 
@@ -92,44 +92,44 @@ class LogCopies:
         """
         with self._logs.taken():
             for is_last in (False, True):  # what is damaged stays damaged; a bit that was flipped on its way does not
-                group = _present(self._replicas, group_id)
-                if group.machine.applied_index < last or group.node.persisted_index < last:
+                replica = _present(self._replicas, group_id)
+                if replica.machine.applied_index < last or replica.node.persisted_index < last:
                     raise NotReady(f"this replica holds entry {last} of group {group_id}, or knows of it, only later")
-                expect_metadata_entry(group.row, first)
-                if first < group.row.raft_start:
-                    return LogPart(SnapshotEntries(()), group.row.raft_start)
+                expect_metadata_entry(replica.row, first)
+                if first < replica.row.raft_start:
+                    return LogPart(SnapshotEntries(()), replica.row.raft_start)
                 try:
-                    entries = await self._reader.read_entries(group.generation, first, last, max_bytes)
+                    entries = await self._reader.read_entries(replica.generation, first, last, max_bytes)
                 except DataLoss as loss:
-                    self._judge(group, first, loss, is_last)
+                    self._judge(replica, first, loss, is_last)
                 else:
-                    await self._pay(sum(entry.size for entry in entries))
-                    return LogPart(SnapshotEntries(tuple(entries)), group.row.raft_start)
+                    await self._throttle(sum(entry.size for entry in entries))
+                    return LogPart(SnapshotEntries(tuple(entries)), replica.row.raft_start)
         raise NotReady(f"the log of group {group_id} was trimmed, or replaced by a snapshot, under the read")
 
-    async def _pay(self, size: int) -> None:
+    async def _throttle(self, size: int) -> None:
         """Wait until so many bytes may have been read, after all that others have read."""
         now = asyncio.get_running_loop().time()
-        self._paid_until = max(now, self._paid_until) + size / self._bytes_per_s
-        await asyncio.sleep(self._paid_until - now)
+        self._throttled_until = max(now, self._throttled_until) + size / self._bytes_per_s
+        await asyncio.sleep(self._throttled_until - now)
 
     async def _cut(self, group_id: GroupId, at_least: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
         for _ in range(CUT_TRIES):  # under load something is often applied that is not durable here yet
-            group = _present(self._replicas, group_id)
+            replica = _present(self._replicas, group_id)
             try:
-                cut = capture_snapshot(group, LogIndex(0)) if group.machine.applied_index >= at_least else None
+                cut = capture_snapshot(replica, LogIndex(0)) if replica.machine.applied_index >= at_least else None
             except StorageError as error:
                 raise DataLoss(f"the log of group {group_id} cannot be read on this node") from error
             if cut is not None:
-                return group, cut
+                return replica, cut
             await asyncio.sleep(CUT_PAUSE_S)
         raise NotReady(f"the replica of group {group_id} on this node is behind entry {at_least}")
 
-    def _judge(self, group: Replica, first: LogIndex, loss: DataLoss, is_last: bool) -> None:
+    def _judge(self, replica: Replica, first: LogIndex, loss: DataLoss, is_last: bool) -> None:
         """What could not be read may have been trimmed meanwhile, or moved by a snapshot; else it is damaged."""
-        is_there = self._replicas.group(group.id) is group and group.row.generation == group.generation
-        if is_last and is_there and first >= group.row.raft_start:
-            self._replicas.rebuilder.found(group, loss.message)
+        is_there = self._replicas.group(replica.id) is replica and replica.row.generation == replica.generation
+        if is_last and is_there and first >= replica.row.raft_start:
+            self._replicas.rebuilder.found(replica, loss.message)
             raise loss
 
 
@@ -167,7 +167,7 @@ def expect_metadata_entry(row: ReplicaRow, index: LogIndex) -> None:
 
 def _present(replicas: ReplicaManager, group_id: GroupId) -> Replica:
     """The replica on this node. Raises NotReady where there is none that could answer."""
-    group = replicas.group(group_id)
-    if group is None or group.is_out_of_service:
+    replica = replicas.group(group_id)
+    if replica is None or replica.is_out_of_service:
         raise NotReady(f"this node has no replica of group {group_id} that could be read now")
-    return group
+    return replica

@@ -26,7 +26,7 @@ from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.partition.machine import PartitionMachine
 from raftmq.core.raft.log_terms import LogTerms
 from raftmq.core.raft.types import EntryKind, SnapshotMeta
-from raftmq.core.records.base import BaseRow
+from raftmq.core.records.base import SegmentRow
 from raftmq.core.records.entry import CorruptEntry, LogEntry, chain_follows
 from raftmq.core.records.membership import decode_membership
 from raftmq.core.records.state import TopicKind
@@ -36,15 +36,15 @@ from raftmq.node.interfaces import (
     PutHeld,
     PutState,
     ReplicaRow,
-    SnapshotBase,
     SnapshotEnd,
     SnapshotEntries,
     SnapshotHead,
     SnapshotPart,
+    SnapshotSegment,
     SnapshotState,
     WriteOp,
 )
-from raftmq.node.replica.compaction.segment import IncomingBase
+from raftmq.node.replica.compaction.segment import IncomingSegment
 from raftmq.node.replica.log import Extents
 from raftmq.node.replica.replica import Replica
 from raftmq.node.replica.snapshots.outgoing import StateRow, digest
@@ -61,7 +61,7 @@ class IncomingSnapshot:
         metadata. Raises CorruptEntry."""
         if head.first_index != head.raft_start:
             raise CorruptEntry(f"a snapshot from entry {head.first_index} on has nothing before it here")
-        self._base = IncomingBase(head.base) if head.base else None
+        self._segment = IncomingSegment(head.base) if head.base else None
         self.generation = generation
         self.extents = Extents()
         self.machine: AnyMachine = MetadataMachine() if kind is None else new_machine(kind)
@@ -89,9 +89,9 @@ class IncomingSnapshot:
         return self._start if self._end is None else LogIndex(self._end.index + 1)
 
     @property
-    def base(self) -> BaseRow | None:
+    def segment(self) -> SegmentRow | None:
         """What is left of the entries before the first one. None: the log was never compacted."""
-        return None if self._base is None else self._base.row
+        return None if self._segment is None else self._segment.row
 
     def continues(self, head: SnapshotHead) -> bool:
         """Whether what comes after `head` goes on where this snapshot broke off.
@@ -100,7 +100,7 @@ class IncomingSnapshot:
         far back as its own replica's log goes. If that is compacted further than the log that has come so far, some are
         missing, and their records would be taken for committed ones.
         """
-        if self._end is None and (self._base or head.base):
+        if self._end is None and (self._segment or head.base):
             return False
         if head.base and head.raft_start > self._start:
             return False
@@ -113,13 +113,13 @@ class IncomingSnapshot:
             case SnapshotHead():
                 assert part is self._head or self.continues(part)
                 self._head, self._rows = part, []
-            case SnapshotBase(records):
-                if self._base is None or self._end is not None:
+            case SnapshotSegment(records):
+                if self._segment is None or self._end is not None:
                     raise CorruptEntry("there is a base in a snapshot where none should be")
-                return [PutHeld(self.generation, self._base.take(records))] if records else []
+                return [PutHeld(self.generation, self._segment.take(records))] if records else []
             case SnapshotEntries(entries):
-                if self._base is not None and self._end is None:
-                    self._base.finish()
+                if self._segment is not None and self._end is None:
+                    self._segment.finish()
                 for entry in entries:
                     self._append(entry)
                 return [PutEntries(self.generation, entries)] if entries else []
@@ -148,8 +148,8 @@ class IncomingSnapshot:
     def state_ops(self) -> list[WriteOp]:
         """The derived state, to be written along with the row; and the base's own row."""
         ops: list[WriteOp] = [PutState(self.generation, kind, key, value) for kind, key, value in self._rows]
-        if self._base is not None:
-            ops.append(PutHeld(self.generation, (self._base.finish(),)))
+        if self._segment is not None:
+            ops.append(PutHeld(self.generation, (self._segment.finish(),)))
         return ops
 
     def log_terms(self) -> LogTerms:
@@ -197,15 +197,15 @@ class IncomingSnapshot:
     def _begins_right(self) -> bool:
         """Whether all that can be read by the state is there. The state may come from a replica that knows of less than
         the one before, whose base is here."""
-        machine, base = self.machine, self.base
-        if base is None:
+        machine, segment = self.machine, self.segment
+        if segment is None:
             return machine.log_start_offset >= self._anchor.offset
-        fold = machine.fold if isinstance(machine, PartitionMachine) else None
+        target = machine.compaction_target if isinstance(machine, PartitionMachine) else None
         return (
-            fold is not None
-            and self._anchor.offset <= base.before <= max(fold.before, machine.log_start_offset)
-            and base.deletions_before <= fold.deletions_before
-            and base.log_start <= machine.log_start_offset
+            target is not None
+            and self._anchor.offset <= segment.before <= max(target.before, machine.log_start_offset)
+            and segment.deletions_before <= target.deletions_before
+            and segment.log_start <= machine.log_start_offset
         )
 
 
@@ -231,15 +231,15 @@ class SnapshotInstaller:
         self._snapshots: dict[GroupId, IncomingSnapshot] = {}
         self._fetching: set[GroupId] = set()
 
-    def order(self, group: Replica) -> None:
-        """The leader of `group` wants this replica to get a snapshot. It says so again while there is no room."""
-        leader = group.node.leader
-        if leader is None or group.id in self._fetching or not self._has_room(group.id):
+    def order(self, replica: Replica) -> None:
+        """The leader of `replica` wants this replica to get a snapshot. It says so again while there is no room."""
+        leader = replica.node.leader
+        if leader is None or replica.id in self._fetching or not self._has_room(replica.id):
             return
-        self._fetching.add(group.id)
-        known = self._snapshots.get(group.id)
+        self._fetching.add(replica.id)
+        known = self._snapshots.get(replica.id)
         from_index = LogIndex(0) if known is None else known.next_index
-        self._owner.events.snapshot_ordered(SnapshotFetch(group.id, leader.node, from_index))
+        self._owner.events.snapshot_ordered(SnapshotFetch(replica.id, leader.node, from_index))
 
     def take(self, group_id: GroupId, part: SnapshotPart, written: Callable[[], None]) -> bool:
         """One part arrived. True: there is no more to come, or it is of no use any more.
@@ -247,10 +247,10 @@ class SnapshotInstaller:
         False: ``written`` will be called when what it brought is written; wait for that before the next part. Raises
         CorruptEntry where the part cannot be what it should be; nothing of the snapshot is kept then.
         """
-        group = self._owner.group(group_id)
-        if group is None or group.is_out_of_service:
+        replica = self._owner.group(group_id)
+        if replica is None or replica.is_out_of_service:
             return True
-        if isinstance(part, SnapshotHead) and not group.node.wants_snapshot(part.meta):
+        if isinstance(part, SnapshotHead) and not replica.node.wants_snapshot(part.meta):
             return True  # it has caught up, or the source is behind
         known = self._snapshots.get(group_id)
         if (
@@ -259,22 +259,22 @@ class SnapshotInstaller:
             and not known.continues(part)
             and part.first_index > part.raft_start
         ):
-            self._discard(group)
+            self._discard(replica)
             return True  # this source cannot go on with what is here: the next fetch begins anew
         if isinstance(part, SnapshotEntries) and not self._has_room(group_id):
             return True  # the next fetch goes on from here; the end of one that is whole makes room, and may come
         try:
-            snapshot = self._expecting(group, part)
+            snapshot = self._expecting(replica, part)
             ops = snapshot.take(part)
         except CorruptEntry:
-            self._discard(group)
+            self._discard(replica)
             raise
         if not snapshot.is_whole:
             self._owner.write(ops, written)
             return False
         assert not ops, "the end brings nothing to be written before the switch"
         del self._snapshots[group_id]
-        group.install(snapshot)
+        replica.install(snapshot)
         self._owner.touch(group_id)
         return True
 
@@ -298,19 +298,19 @@ class SnapshotInstaller:
         """The replica is gone, with everything that was written for it."""
         self._snapshots.pop(group_id, None)
 
-    def _discard(self, group: Replica) -> None:
-        if self._snapshots.pop(group.id, None) is not None:
-            self._owner.write(group.set_installing(None))
+    def _discard(self, replica: Replica) -> None:
+        if self._snapshots.pop(replica.id, None) is not None:
+            self._owner.write(replica.set_installing(None))
 
-    def _expecting(self, group: Replica, part: SnapshotPart) -> IncomingSnapshot:
-        known = self._snapshots.get(group.id)
+    def _expecting(self, replica: Replica, part: SnapshotPart) -> IncomingSnapshot:
+        known = self._snapshots.get(replica.id)
         if isinstance(part, SnapshotHead):
             if known is not None and known.continues(part):
                 return known
-            self._discard(group)
-            kind = None if group.id == CONTROLLER_GROUP else group.row.kind
-            known = self._snapshots[group.id] = IncomingSnapshot(self._owner.new_generation(), part, kind)
-            self._owner.write(group.set_installing(known.generation))
+            self._discard(replica)
+            kind = None if replica.id == CONTROLLER_GROUP else replica.row.kind
+            known = self._snapshots[replica.id] = IncomingSnapshot(self._owner.new_generation(), part, kind)
+            self._owner.write(replica.set_installing(known.generation))
         if known is None:
             raise CorruptEntry("a snapshot begins with its head")
         return known

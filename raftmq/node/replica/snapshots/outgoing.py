@@ -11,7 +11,7 @@ are the same on every replica that has them committed, so a stream that broke of
 another replica. What was fetched stays good, and only the state is sent anew.
 
 Where the partition is compacted, a replica's log begins where its base ends. So the base stands still while a snapshot
-is sent (``Folding.held``), and a stream that broke off goes on only where that fits (``installing``).
+is sent (``CompactionState.held``), and a stream that broke off goes on only where that fits (``installing``).
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class OutgoingSnapshot:
     rows: Sequence[StateRow]
 
     @property
-    def has_base(self) -> bool:
+    def has_segment(self) -> bool:
         """Whether the base goes along. If not, there is none, or the receiver has one already."""
         return bool(self.head.base) and self.head.first_index == self.head.raft_start
 
@@ -60,30 +60,30 @@ class OutgoingSnapshot:
         yield SnapshotEnd(digest(self.rows))
 
 
-def capture_snapshot(group: Replica, from_index: LogIndex) -> OutgoingSnapshot | None:
+def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot | None:
     """The cut at the applied index, for a replica that has all entries before `from_index` (0: none).
 
     None where there is none to be had right now: the replica is halted, or has not made durable yet what it applied.
     Raises StorageError where its log cannot be read.
     """
-    index, row = group.machine.applied_index, group.row
-    if group.is_out_of_service or not row.raft_start <= index <= group.node.persisted_index:
+    index, row = replica.machine.applied_index, replica.row
+    if replica.is_out_of_service or not row.raft_start <= index <= replica.node.persisted_index:
         return None
-    base = group.folding.base
-    if not group.folding.is_settled:
+    segment = replica.compaction_state.segment
+    if not replica.compaction_state.is_settled:
         return None
-    term, membership = group.node.term_at(index), group.node.membership_at(index)
+    term, membership = replica.node.term_at(index), replica.node.membership_at(index)
     if term is None or membership is None or not membership.voters:
         return None
     head = SnapshotHead(
         SnapshotMeta(index, term, membership),
-        group.header(index).chain,
+        replica.header(index).chain,
         row.raft_start,
         row.anchor,
         from_index if row.raft_start <= from_index <= index + 1 else row.raft_start,
-        b"" if base is None else base.encode(),
+        b"" if segment is None else segment.encode(),
     )
-    return OutgoingSnapshot(group.generation, head, group.machine.all_rows())
+    return OutgoingSnapshot(replica.generation, head, replica.machine.all_rows())
 
 
 def digest(rows: Iterable[StateRow]) -> bytes:

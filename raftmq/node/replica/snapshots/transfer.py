@@ -23,9 +23,9 @@ from raftmq.core.records.entry import LogEntry
 from raftmq.errors import DataLoss, Overloaded, RaftmqError, Unavailable
 from raftmq.node.interfaces import (
     BatchRow,
-    SnapshotBase,
     SnapshotEntries,
     SnapshotPart,
+    SnapshotSegment,
     SnapshotState,
     StorageError,
     Store,
@@ -85,7 +85,7 @@ class Transfers:
         match part:
             case SnapshotEntries(entries):
                 self.bytes += sum(entry.size for entry in entries)
-            case SnapshotBase():
+            case SnapshotSegment():
                 self.bytes += size_of(part)
             case SnapshotState(rows):
                 self.bytes += sum(len(key) + len(value) for _, key, value in rows)
@@ -107,21 +107,23 @@ class LogReader(Protocol):
         and Unavailable where it cannot be read now."""
 
 
-BASE_PART_BYTES = 64 * 1024
+SEGMENT_PART_BYTES = 64 * 1024
 """Of a base: who gets it looks at each record."""
 
 
-async def base_parts(reader: LogReader, generation: Generation, part_bytes: int) -> AsyncGenerator[SnapshotBase, None]:
+async def segment_parts(
+    reader: LogReader, generation: Generation, part_bytes: int
+) -> AsyncGenerator[SnapshotSegment, None]:
     """All records of a base that stands still. Raises DataLoss, Unavailable."""
-    offset, most = Offset(0), min(part_bytes, BASE_PART_BYTES)
+    offset, most = Offset(0), min(part_bytes, SEGMENT_PART_BYTES)
     while records := await reader.read(
         partial(read_part, generation=generation, offset=offset, max_bytes=most), generation, "a base"
     ):
         offset = Offset(records[-1][0] + 1)
-        yield SnapshotBase(records)
+        yield SnapshotSegment(records)
 
 
-def size_of(part: SnapshotBase) -> int:
+def size_of(part: SnapshotSegment) -> int:
     """In bytes."""
     return sum(len(value) for _, value in part.records)
 
@@ -147,8 +149,8 @@ class SnapshotSender:
         self._sending[is_metadata] += 1
         try:
             with self.stats.one():
-                group, cut = await self._cut(group_id, from_index)
-                with group.folding.held():
+                replica, cut = await self._cut(group_id, from_index)
+                with replica.compaction_state.held():
                     async with aclosing(self._parts(group_id, cut)) as parts:
                         async for part in parts:
                             self.stats.carried(part)
@@ -161,8 +163,8 @@ class SnapshotSender:
         head = cut.head
         _log.info("sending snapshot", group=group_id, first=head.first_index, last=head.meta.index)
         yield head
-        if cut.has_base:
-            async with aclosing(base_parts(self._reader, cut.generation, self.part_bytes)) as records:
+        if cut.has_segment:
+            async with aclosing(segment_parts(self._reader, cut.generation, self.part_bytes)) as records:
                 async for part in records:
                     yield part
                     await asyncio.sleep(size_of(part) / self._bytes_per_s)
@@ -200,12 +202,12 @@ class SnapshotSender:
             try:
                 return await self._reader.read_entries(cut.generation, index, cut.head.meta.index, self.part_bytes)
             except DataLoss as loss:
-                group = self._replicas.group(group_id)
+                replica = self._replicas.group(group_id)
                 # The row names the new generation as soon as a snapshot takes the place of this one.
-                if group is None or group.row.generation != cut.generation or group.row.raft_start > index:
+                if replica is None or replica.row.generation != cut.generation or replica.row.raft_start > index:
                     raise Unavailable(f"entry {index} of group {group_id} was trimmed meanwhile") from None
                 if is_last:
-                    self._replicas.rebuilder.found(group, loss.message)
+                    self._replicas.rebuilder.found(replica, loss.message)
                     raise
         raise AssertionError("the last try answers or raises")
 

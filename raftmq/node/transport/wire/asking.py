@@ -29,7 +29,7 @@ class CallRefused(ConnectionError):
     """The other side has ended a call without processing it, so the call is safe to repeat."""
 
 
-class Dialled(Connection):
+class OutboundConnection(Connection):
     def __init__(self, address: str, pings: Pings) -> None:
         super().__init__(pings, dials=True)
         self.ready: asyncio.Future[None] = self.loop.create_future()
@@ -57,13 +57,13 @@ class Dialled(Connection):
         return self._requests[method]
 
 
-async def dial(address: str, node: NodeId | None, security: Security, pings: Pings) -> Dialled:
+async def dial(address: str, node: NodeId | None, security: Security, pings: Pings) -> OutboundConnection:
     """A connection to ``host:port`` on which the other side has answered, and is `node` if it has a certificate; None:
     any node of this cluster. Raises OSError. The caller bounds the time, and closes it."""
     loop = asyncio.get_running_loop()
     host, _, port = address.rpartition(":")
     connected = await start_connection(await resolve(host.strip("[]"), int(port)), happy_eyeballs_delay=HEAD_START_S)
-    connection = Dialled(address, pings)
+    connection = OutboundConnection(address, pings)
     try:
         connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connection.source_port = connected.getsockname()[1]
@@ -85,7 +85,9 @@ async def dial(address: str, node: NodeId | None, security: Security, pings: Pin
 
 
 @asynccontextmanager
-async def dialled(address: str, node: NodeId | None, security: Security, pings: Pings) -> AsyncIterator[Dialled]:
+async def dialled(
+    address: str, node: NodeId | None, security: Security, pings: Pings
+) -> AsyncIterator[OutboundConnection]:
     """As ``dial``, for the time of a block."""
     connection = await dial(address, node, security, pings)
     try:
@@ -99,11 +101,11 @@ async def hang_up(connection: Connection) -> None:
     await asyncio.wait((connection.ended,))
 
 
-class Asking(Call):
+class OutboundCall(Call):
     """A call that this side begins, with `metadata` as further packed headers. Raises ConnectionError, and has sent
     nothing, if the connection takes none."""
 
-    def __init__(self, connection: Dialled, method: str, metadata: bytes = b"") -> None:
+    def __init__(self, connection: OutboundConnection, method: str, metadata: bytes = b"") -> None:
         if not connection.has_free_stream:
             raise ConnectionError(connection.reason or "the connection takes no more calls")
         connection.newest_call += 2 if connection.newest_call else 1
@@ -154,7 +156,7 @@ class Asking(Call):
         self.cancel()
         self._tell()
 
-    def on_refusal(self, error: RaftmqError) -> None:
+    def on_error(self, error: RaftmqError) -> None:
         self.cancel()
         self.status = WireStatus("INTERNAL", f"the answer cannot be read: {error}", ())
         self._tell()
@@ -168,9 +170,9 @@ class Asking(Call):
             self._news.set_result(None)
 
 
-async def ask(connection: Dialled, method: str, request: bytes) -> bytes:
-    """The one answer to one request. Raises as ``Asking`` and its ``answer`` do."""
-    call = Asking(connection, method)
+async def ask(connection: OutboundConnection, method: str, request: bytes) -> bytes:
+    """The one answer to one request. Raises as ``OutboundCall`` and its ``answer`` do."""
+    call = OutboundCall(connection, method)
     try:
         call.send(request)
         call.end()

@@ -19,7 +19,7 @@ from raftmq.node.transport.wire.connection import (
     HEAD,
     NO_ERROR,
     Connection,
-    Unfinished,
+    PartialBuffer,
     Violation,
     window_update,
 )
@@ -54,7 +54,7 @@ class Call:
         """The trailers that end this side, or empty to end it without any. They leave after all that is unsent."""
         self._has_sent_all = False
         self._has_read_all = False
-        self._unfinished = Unfinished()
+        self._unfinished = PartialBuffer()
         self._owed = 0
         self._is_held = False
         connection.calls[number] = self
@@ -69,7 +69,7 @@ class Call:
     def on_end(self, trailers: Headers) -> None:
         """The other side has said all."""
 
-    def on_refusal(self, error: RaftmqError) -> None:
+    def on_error(self, error: RaftmqError) -> None:
         """What the other side sends cannot be read on. The call has to be ended."""
         raise NotImplementedError
 
@@ -190,7 +190,7 @@ class Call:
             is_compressed, size = _PREFIX.unpack_from(data, at)
             if is_compressed or size > MAX_MESSAGE_BYTES:
                 too_large = MessageTooLarge(f"a message has {size} bytes, at most {MAX_MESSAGE_BYTES}")
-                self.on_refusal(InvalidArgument("nodes do not compress messages") if is_compressed else too_large)
+                self.on_error(InvalidArgument("nodes do not compress messages") if is_compressed else too_large)
                 return
             body, after = at + _PREFIX.size, at + _PREFIX.size + size
             if after > end:
@@ -223,7 +223,7 @@ class Call:
         connection = self.connection
         self.is_open = False
         self._unsent.clear()
-        self._unfinished = Unfinished()
+        self._unfinished = PartialBuffer()
         del connection.calls[self.number]
         connection.waiting.pop(self.number, None)
         if connection.is_retired:

@@ -69,7 +69,7 @@ class Pings:
     misses: int
 
 
-class Unfinished:
+class PartialBuffer:
     """The beginning of a frame or message, until it is as long as it has to be."""
 
     __slots__ = ("_wanted", "held")
@@ -124,7 +124,7 @@ class Connection(asyncio.Protocol):
         self._preface = b"" if dials else PREFACE
         """What is left of it to come."""
         self._has_settings = False
-        self._unfinished = Unfinished()
+        self._unfinished = PartialBuffer()
         self._unpacker = Unpacker()
         self._headers: frames.HeadersFrame | None = None
         """A block that is continued in the next frame."""

@@ -21,7 +21,7 @@ from hyperframe.frame import GoAwayFrame
 from raftmq.common.tls.node import Security
 from raftmq.node.net.tcp import listening_sockets, readable
 from raftmq.node.transport.wire import serving
-from raftmq.node.transport.wire.serving import Accepted
+from raftmq.node.transport.wire.serving import InboundConnection
 
 ACCEPT_PAUSE_S = 0.1
 """After the system had nothing left for a connection."""
@@ -31,9 +31,11 @@ _TLS_ALERT = b"\x15\x03\x03\x00\x02\x02\x50"
 
 
 class Port:
-    """Accepts at most `connections_max` connections at a time. `begin`: see `Accepted`."""
+    """Accepts at most `connections_max` connections at a time. `begin`: see `InboundConnection`."""
 
-    def __init__(self, security: Security, connections_max: int, begin: Callable[[Accepted, int, str], None]) -> None:
+    def __init__(
+        self, security: Security, connections_max: int, begin: Callable[[InboundConnection, int, str], None]
+    ) -> None:
         self._security = security
         self._connections_max = connections_max
         self._begin = begin
@@ -86,7 +88,7 @@ class Port:
             self.spawn(self._serve(arrival, f"{host.removeprefix('::ffff:')}:{port}"))
 
     async def _serve(self, arrival: socket.socket, address: str) -> None:
-        connection = Accepted(address, self._begin)
+        connection = InboundConnection(address, self._begin)
         try:
             with suppress(OSError):  # TimeoutError and what TLS raises, too
                 async with asyncio.timeout(serving.ARRIVAL_S):
@@ -98,7 +100,7 @@ class Port:
             self._sockets -= 1
             connection.close("this side has closed the connection")
 
-    async def _hand_over(self, arrival: socket.socket, connection: Accepted) -> None:
+    async def _hand_over(self, arrival: socket.socket, connection: InboundConnection) -> None:
         """Give `arrival` to the event loop, or close it and raise OSError."""
         try:
             arrival.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

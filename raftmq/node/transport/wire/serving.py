@@ -25,10 +25,10 @@ PINGS = Pings(every_s=10.0, misses=2)
 Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
 
-class Accepted(Connection):
-    """`begin`: makes the `Answering` for the number and the method of a new call."""
+class InboundConnection(Connection):
+    """`begin`: makes the `InboundCall` for the number and the method of a new call."""
 
-    def __init__(self, address: str, begin: Callable[[Accepted, int, str], None]) -> None:
+    def __init__(self, address: str, begin: Callable[[InboundConnection, int, str], None]) -> None:
         super().__init__(PINGS, dials=False)
         self.address = address
         """Of the other side."""
@@ -50,12 +50,12 @@ class Accepted(Connection):
             self._begin(self, number, headers.get(":path", ""))
 
 
-class Answering(Call):
+class InboundCall(Call):
     """A call that the other side has begun. It is counted under `method` when it gets its status."""
 
-    connection: Accepted
+    connection: InboundConnection
 
-    def __init__(self, connection: Accepted, number: int, method: str, counts: CallCounts) -> None:
+    def __init__(self, connection: InboundConnection, number: int, method: str, counts: CallCounts) -> None:
         super().__init__(connection, number)
         self._method = method
         self._counts = counts
@@ -77,7 +77,7 @@ class Answering(Call):
             DeadlineExceeded(f"the request has not arrived within {ARRIVAL_S:g} s", outcome=Outcome.NOT_APPLIED)
         )
 
-    def on_refusal(self, error: RaftmqError) -> None:
+    def on_error(self, error: RaftmqError) -> None:
         self.finish(error)
 
     def on_failure(self, reason: str) -> None:
@@ -114,10 +114,12 @@ class Method:
     """Gives the answers to a request. What it raises becomes the status."""
 
 
-class Request(Answering):
+class Request(InboundCall):
     """A call with one request. The task that answers it is cancelled when the caller gives up."""
 
-    def __init__(self, connection: Accepted, number: int, method: Method, counts: CallCounts, spawn: Spawn) -> None:
+    def __init__(
+        self, connection: InboundConnection, number: int, method: Method, counts: CallCounts, spawn: Spawn
+    ) -> None:
         super().__init__(connection, number, method.name, counts)
         self._spawn = spawn
         self._served = method
@@ -133,7 +135,7 @@ class Request(Answering):
         if self._task is None:
             self.finish(InvalidArgument("the call ended without a request"))
 
-    def on_refusal(self, error: RaftmqError) -> None:
+    def on_error(self, error: RaftmqError) -> None:
         if self._task is None:
             self.finish(error)
         else:  # its first request may have had effects: no status must say otherwise

@@ -196,14 +196,14 @@ class OutliveFault(Fault[Outlive]):
     """Away by a cut or by a kill, as the experiment chooses. It is healed when it is outlived, not before."""
 
     words = "keep {where} away until its place in the logs is gone ({plan.manner})"
-    _away: Fault[Cut] | Fault[Kill] | None = None
+    _outage: Fault[Cut] | Fault[Kill] | None = None
 
     async def inject(self) -> None:
         (node,) = self.targets = self.arena.choose(self.plan.target)
         had = {r.partition: r.log_end_offset for r in await self.arena.admin.cluster.list_replicas(node, (TOPIC,))}
-        self._away = _away(self.plan, node, self.arena)
-        self.means = self._away.means
-        await self._away.inject()
+        self._outage = _outage(self.plan, node, self.arena)
+        self.means = self._outage.means
+        await self._outage.inject()
         deadline = asyncio.get_running_loop().time() + REMOVED_SECONDS
         while not _is_outlived(had, await self._starts()):
             if asyncio.get_running_loop().time() > deadline:
@@ -218,12 +218,12 @@ class OutliveFault(Fault[Outlive]):
             return {}
 
     async def heal(self) -> None:
-        if self._away is None:
+        if self._outage is None:
             return
         (node,) = self.targets
         begun, done = self._said(BEGUN), self._said(DONE)
-        await self._away.heal()
-        self.proof.evidence["away"] = self._away.proof.evidence
+        await self._outage.heal()
+        self.proof.evidence["away"] = self._outage.proof.evidence
         interrupted = 0
         while interrupted < self.plan.interrupt and await self._says(BEGUN, begun):
             begun = self._said(BEGUN)
@@ -233,7 +233,7 @@ class OutliveFault(Fault[Outlive]):
         fetched = await self._says(DONE, done)
         self.proof.evidence |= {"interrupted": interrupted, "snapshots_fetched": fetched}
         is_complete = "others_begin_at" in self.proof.evidence and interrupted == self.plan.interrupt
-        self.proof.fired = self._away.proof.fired and fetched > 0 and is_complete
+        self.proof.fired = self._outage.proof.fired and fetched > 0 and is_complete
 
     def _said(self, words: str) -> int:
         """How often the node has said something since the run began."""
@@ -254,7 +254,7 @@ def _is_outlived(had: Mapping[int, int], starts: Mapping[int, int]) -> bool:
     return all(partition in starts and starts[partition] > end for partition, end in had.items())
 
 
-def _away(plan: Outlive, node: NodeId, arena: RunContext) -> Fault[Cut] | Fault[Kill]:
+def _outage(plan: Outlive, node: NodeId, arena: RunContext) -> Fault[Cut] | Fault[Kill]:
     if plan.manner == "kill":
         return KillFault(Kill(fault="kill", target=node, at=0), arena)
     cut = Cut(fault="cut", shape="isolate", target=node, at=0)

@@ -134,8 +134,8 @@ LEADS_SECONDS = 20.0
 READ_TIMEOUT_MS = 5_000
 
 
-class _Reading(Shimmed[PlanT]):
-    async def _start_anew(self, node: NodeId) -> None:
+class _ReadFault(Shimmed[PlanT]):
+    async def _restart_process(self, node: NodeId) -> None:
         """Nothing of what it holds is in memory, and it leads all partitions that it can."""
         processes = self.arena.processes
         await processes.kill(node)
@@ -150,7 +150,7 @@ class _Reading(Shimmed[PlanT]):
         await self.start_ended()
 
 
-class ReadErrorFault(_Reading[ReadError]):
+class ReadErrorFault(_ReadFault[ReadError]):
     words = "read EIO on {where}"
 
     async def inject(self) -> None:
@@ -170,7 +170,7 @@ class ReadErrorFault(_Reading[ReadError]):
                 STARTS_SECONDS,
             )
         else:
-            await self._start_anew(node)
+            await self._restart_process(node)
             cells[shim.FAIL_READS] = self.plan.count
             self.proof.evidence["readers_were_told"] = await _read_all(self.arena)
         failed = cells[shim.READS_FAILED] - before
@@ -178,13 +178,13 @@ class ReadErrorFault(_Reading[ReadError]):
         self.proof.fired = failed > 0
 
 
-class SlowReadFault(_Reading[SlowRead]):
+class SlowReadFault(_ReadFault[SlowRead]):
     words = "reads take {plan.delay_ms} ms on {where}"
 
     async def inject(self) -> None:
         (node,) = self.targets = self.arena.choose(self.plan.target)
         cells = self.arena.shims[node]
-        await self._start_anew(node)
+        await self._restart_process(node)
         before = cells[shim.READS_SLOWED]
         cells[shim.SLOW_READ_US] = self.plan.delay_ms * 1000
         self.proof.evidence["readers_were_told"] = await _read_all(self.arena)

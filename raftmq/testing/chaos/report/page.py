@@ -10,7 +10,7 @@ from typing import Any
 
 from raftmq.testing.chaos.experiment import Experiment
 from raftmq.testing.chaos.report import charts
-from raftmq.testing.chaos.verdict import Judged, Verdict
+from raftmq.testing.chaos.verdict import PropertyResult, Verdict
 from raftmq.testing.history.history import History
 
 STEPS = 160
@@ -148,7 +148,7 @@ def _properties(verdict: Verdict) -> str:
     )
 
 
-def _property(judged: Judged) -> str:
+def _property(judged: PropertyResult) -> str:
     css = judged.word if judged.violations or judged.examined else "empty"
     evidence = ""
     if judged.evidence:

@@ -110,7 +110,7 @@ class _Calls(CoordinatorCalls):
             begins=sorted(begins),
         ) as said:  # fmt: skip
             answer = await super().call(select, request, **options)
-            refused = {load.partition_name(refusal.partition): refusal.error.reason for refusal in answer.refused}
+            refused = {load.partition_name(error.partition): error.error.reason for error in answer.refused}
             if refused and options["doubt"].is_there:
                 said["error"] = "REFUSED"  # an attempt before it may have counted
             else:

@@ -202,19 +202,19 @@ class Succession:
         """Send batch after batch; the same one again until it has an answer that means something."""
         name, load = f"{self._name} epoch {epoch}", self._load
         load.recorder.write("client", client=name, idempotent=True, producer=str(producer), epoch=epoch)
-        sequence = refusals = 0
-        while refusals < GIVES_UP_AFTER and await load.pause(self._plan.every_ms / 1000):
+        sequence = rejections = 0
+        while rejections < GIVES_UP_AFTER and await load.pause(self._plan.every_ms / 1000):
             value = load.recorder.new_value()
             record = types_pb2.Record(value=encode(value, 0))
             batch = make_batch([record], producer_id=producer, producer_epoch=epoch, first_sequence=sequence)
             op = load.recorder.invoke("send", client=name, partition=load.partition_name(PARTITION), values=[value])
             outcome = await self._settle(op, batch)
             if outcome == "ok":
-                sequence, refusals = sequence + 1, 0
+                sequence, rejections = sequence + 1, 0
             elif outcome == "info":
                 return  # its number may be used up: this owner cannot go on
             else:
-                refusals += 1
+                rejections += 1
 
     async def _settle(self, op: int, batch: types_pb2.RecordBatch) -> str:
         load, doubtful = self._load, False

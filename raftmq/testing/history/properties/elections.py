@@ -8,7 +8,7 @@ from raftmq.testing.history.history import History
 from raftmq.testing.history.properties.bounds import STALLS_COUNT, Bounds
 from raftmq.testing.history.properties.findings import Findings, seconds
 
-PATIENCE_US = 1_000_000
+GRACE_PERIOD_US = 1_000_000
 """A stall of the machine up to this long before the last report of a leader may be the cause of the next election."""
 
 
@@ -44,7 +44,7 @@ def elections(history: History, bounds: Bounds) -> Findings:
 
 def _is_excused(history: History, election: Election) -> bool:
     """Whether the machine stalled long enough before the election to have delayed the leader's heartbeats."""
-    begin, end = election.since - PATIENCE_US, election.time + PATIENCE_US
+    begin, end = election.since - GRACE_PERIOD_US, election.time + GRACE_PERIOD_US
     return STALLS_COUNT * history.stalled_s(begin, election.time) > (end - begin) / 1e6
 
 

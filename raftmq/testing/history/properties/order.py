@@ -265,7 +265,7 @@ def _one_leader(history: History, found: Findings) -> None:
             newest[observation.node, group] = max(term, before)
 
 
-REFUSAL = "OFFSET_OUT_OF_RANGE"
+OUT_OF_RANGE = "OFFSET_OUT_OF_RANGE"
 
 
 def log_start(history: History, bounds: Bounds) -> Findings:
@@ -297,7 +297,7 @@ def log_start(history: History, bounds: Bounds) -> Findings:
                 found.add(f"{history.name(partition)}: starts at {log.start} in the end, though nothing may be removed")
     for below in history.below:
         found.examined += 1
-        if below.told != REFUSAL:
+        if below.told != OUT_OF_RANGE:
             found.add(
                 f"{below.partition}: a read of offset {below.offset}, below the log's start {below.start}, was "
                 f"answered with {below.told}"

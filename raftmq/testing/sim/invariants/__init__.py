@@ -5,7 +5,7 @@ compacted topics."""
 from __future__ import annotations
 
 from raftmq.testing.sim.invariants import clients, compaction, consensus, groups, log, metadata, queues, transactions
-from raftmq.testing.sim.invariants.base import Final, Invariant, Sight, Violated
+from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation, Violated
 from raftmq.testing.sim.oracle import Oracle
 from raftmq.testing.sim.retaining import Histories
 from raftmq.testing.sim.world.node import SimNode
@@ -31,4 +31,4 @@ def all_invariants(nodes: dict[int, SimNode], oracle: Oracle, histories: Histori
     ]  # fmt: skip
 
 
-__all__ = ["Final", "Invariant", "Sight", "Violated", "all_invariants"]
+__all__ = ["Final", "Invariant", "ReplicaObservation", "Violated", "all_invariants"]

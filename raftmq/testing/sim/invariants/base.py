@@ -25,12 +25,12 @@ class Violated(AssertionError):
 
 
 @dataclass(slots=True)
-class Sight:
+class ReplicaObservation:
     """One replica after a turn of its process, with what was seen of it the turn before."""
 
     process: NodeProcess
     group: Replica
-    before: Sight | None
+    before: ReplicaObservation | None
     chains: list[bytes]
     """Chain hash by log index; [0] is the hash before the first entry."""
     terms: list[Term]
@@ -54,10 +54,13 @@ class Sight:
     """The state machine, and up to where it has applied the log."""
 
     def __post_init__(self) -> None:
-        group, raft = self.group, self.group.node
-        self.applied, self.log_start = (group.machine, group.machine.applied_index), group.machine.log_start_offset
-        self.group_id, self.generation, self.start = group.id, group.generation, group.row.raft_start
-        self.role, self.term, self.is_suspect = raft.role, raft.term, group.row.suspect
+        replica, raft = self.group, self.group.node
+        self.applied, self.log_start = (
+            (replica.machine, replica.machine.applied_index),
+            replica.machine.log_start_offset,
+        )
+        self.group_id, self.generation, self.start = replica.id, replica.generation, replica.row.raft_start
+        self.role, self.term, self.is_suspect = raft.role, raft.term, replica.row.suspect
         self.last, self.commit = raft.last_index, raft.commit_index
 
     def __str__(self) -> str:
@@ -111,14 +114,14 @@ class Invariant:
 
     name: ClassVar[str] = ""
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         """A replica has changed in what it shows of itself: its log, row and applied state, and whom it takes for its
         leader (see ``checker``)."""
 
-    def committed(self, sight: Sight, entry: LogEntry) -> None:
+    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         """`entry` of a partition is committed, as the first replica to know it shows. Asked once for each, in order."""
 
-    def surveyed(self, sight: Sight) -> None:
+    def surveyed(self, sight: ReplicaObservation) -> None:
         """Now and then, and in the end: a look at a replica that may take long, whether it seems to have changed or
         not."""
 

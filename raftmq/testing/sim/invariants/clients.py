@@ -11,7 +11,7 @@ from raftmq.testing.history.history import History, Metadata, TopicLayout
 from raftmq.testing.history.properties import Check, all_checks
 from raftmq.testing.history.properties.bounds import Bounds
 from raftmq.testing.history.properties.records import delivered, read_whole
-from raftmq.testing.sim.invariants.base import Final, Invariant, Sight, Violated
+from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation, Violated
 from raftmq.testing.sim.oracle import Oracle, named
 from raftmq.testing.sim.queueing import LETTERS
 from raftmq.testing.sim.world.node import NodeProcess
@@ -64,7 +64,7 @@ class ServedMetadata(Invariant):
     def booted(self, process: NodeProcess) -> None:
         self._write(process, 0, (), {}, "")
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         if sight.group_id != CONTROLLER_GROUP or not isinstance(sight.group.machine, MetadataMachine):
             return
         image = sight.group.machine.image

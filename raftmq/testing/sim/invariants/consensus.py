@@ -11,7 +11,7 @@ from raftmq.core.raft.membership import halves
 from raftmq.core.raft.messages import AppendReply, Message, RequestVote, VoteReply
 from raftmq.core.raft.types import Membership, Role
 from raftmq.core.records.state import StateKind
-from raftmq.testing.sim.invariants.base import Invariant, Sight, Violated
+from raftmq.testing.sim.invariants.base import Invariant, ReplicaObservation, Violated
 from raftmq.testing.sim.world.node import NodeProcess, SimNode
 
 
@@ -23,7 +23,7 @@ class ElectionSafety(Invariant):
     def __init__(self) -> None:
         self._leaders: dict[tuple[GroupId, Term], ReplicaId] = {}
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         if sight.role is Role.LEADER:
             first = self._leaders.setdefault((sight.group_id, sight.term), sight.group.me)
             if first != sight.group.me:
@@ -36,7 +36,7 @@ class LeaderAppendOnly(Invariant):
 
     name = "R2 leader append-only"
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         if sight.role is Role.LEADER and sight.was_leader:
             assert sight.before is not None
             if sight.kept < sight.before.last:
@@ -58,7 +58,7 @@ class LogMatching(Invariant):
     def __init__(self) -> None:
         self._chains: dict[tuple[GroupId, LogIndex, Term], bytes] = {}
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         for entry in sight.entries:
             chain = self._chains.setdefault((sight.group_id, entry.index, entry.term), entry.chain)
             if chain != entry.chain:
@@ -66,7 +66,7 @@ class LogMatching(Invariant):
                     f"group {sight.group_id}: entry {entry.index} of term {entry.term} differs on {sight.group.me}"
                 )
 
-    def surveyed(self, sight: Sight) -> None:
+    def surveyed(self, sight: ReplicaObservation) -> None:
         """What was in memory of the log when it was looked at is the same still."""
         for index in range(sight.group.row.raft_start, sight.last + 1):
             entry = sight.group.entry(LogIndex(index))
@@ -84,7 +84,7 @@ class LeaderCompleteness(Invariant):
         self._newest: dict[GroupId, dict[Term, tuple[LogIndex, bytes]]] = {}
         """By term: the highest commit that was seen by then, and the chain up to there."""
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         commits = self._newest.setdefault(sight.group_id, {})
         known = commits.get(sight.term)
         if sight.commit and (known is None or known[0] < sight.commit) and sight.commit < len(sight.chains):
@@ -112,7 +112,7 @@ class StateMachineSafety(Invariant):
         self._states: dict[tuple[GroupId, LogIndex], tuple[int, int, int]] = {}
         self._rows: dict[tuple[GroupId, LogIndex], list[tuple[StateKind, bytes, bytes]]] = {}
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         committed = self._committed.setdefault(sight.group_id, [sight.chains[0]])
         begin = sight.before.commit if sight.before is not None else 0
         for index in range(begin + 1, sight.commit + 1):
@@ -132,7 +132,7 @@ class StateMachineSafety(Invariant):
                 f"not {first}"
             )
 
-    def surveyed(self, sight: Sight) -> None:
+    def surveyed(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, PartitionMachine) or machine.applied_index == 0:
             return
@@ -167,7 +167,7 @@ class Commit(Invariant):
     def __init__(self, nodes: dict[int, SimNode]) -> None:
         self._nodes = nodes
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         applied = sight.group.machine.applied_index
         if not applied <= sight.commit <= sight.last:
             self.violated(f"{sight}: {applied} <= {sight.commit} <= {sight.last}")
@@ -177,7 +177,7 @@ class Commit(Invariant):
         if sight.role is Role.LEADER and before is not None and sight.was_leader and sight.commit > before.commit:
             self._durable_on_majority(sight)
 
-    def _durable_on_majority(self, sight: Sight) -> None:
+    def _durable_on_majority(self, sight: ReplicaObservation) -> None:
         known = sight.group.row.memberships
         in_force = sum(index <= sight.commit for index, _ in known) - 1
         lacking = [self._lacking(sight, membership) for _, membership in known[max(in_force, 0) :]]
@@ -186,7 +186,7 @@ class Commit(Invariant):
                 f"{self.name}: group {sight.group_id}: {sight.group.me} commits {sight.commit}, {lacking[0]}"
             )
 
-    def _lacking(self, sight: Sight, membership: Membership) -> str:
+    def _lacking(self, sight: ReplicaObservation, membership: Membership) -> str:
         """Which majority does not have what is committed; empty where all that are asked for do."""
         for voters in halves(membership):
             holders = [voter for voter in sorted(voters) if _holds(self._nodes.get(voter.node), sight, sight.commit)]
@@ -198,7 +198,7 @@ class Commit(Invariant):
         return ""
 
 
-def _holds(node: SimNode | None, sight: Sight, index: LogIndex) -> bool:
+def _holds(node: SimNode | None, sight: ReplicaObservation, index: LogIndex) -> bool:
     if node is None:
         return False  # its machine has left the cluster
     row = node.durable.rows.get(sight.group_id)
@@ -241,14 +241,14 @@ class TermsNeverFall(Invariant):
     def __init__(self) -> None:
         self._reported: dict[tuple[GroupId, ReplicaId], Term] = {}
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         before = sight.before
         if before is not None and before.process is sight.process and sight.term < before.term:
             self.violated(f"group {sight.group_id}: {before.term} -> {sight.term}")
 
     def booted(self, process: NodeProcess) -> None:
-        assert process.assembly is not None
-        for group_id, group in process.assembly.replicas.groups.items():
+        assert process.node_core is not None
+        for group_id, group in process.node_core.replicas.groups.items():
             spoken = self._reported.get((group_id, group.me), 0)
             self.require(
                 group.node.term >= spoken,
@@ -312,7 +312,7 @@ class OwnTerm(Invariant):
 
     name = "R10 commit by counting"
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         before = sight.before
         if sight.role is Role.LEADER and sight.was_leader and before is not None and sight.commit > before.commit:
             term = sight.terms[sight.commit]
@@ -339,7 +339,7 @@ class Configurations(Invariant):
         self._seen: dict[GroupId, list[Membership]] = {}
         self._started_over: set[tuple[ReplicaId, Generation]] = set()
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         row, replica = sight.group.row, (sight.group.me, sight.generation)
         if row.damaged is not None:
             self._started_over.add(replica)

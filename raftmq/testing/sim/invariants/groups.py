@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftmq.common.ids import GroupId, LogIndex
 from raftmq.core.consumer_groups.machine import GroupsMachine
 from raftmq.core.consumer_groups.types import TopicPartition
-from raftmq.testing.sim.invariants.base import Invariant, Sight
+from raftmq.testing.sim.invariants.base import Invariant, ReplicaObservation
 
 Offsets = dict[tuple[str, TopicPartition], int]
 
@@ -19,7 +19,7 @@ class OnlyGrowing(Invariant):
     def __init__(self) -> None:
         self._applied: dict[GroupId, tuple[LogIndex, Offsets]] = {}
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, GroupsMachine):
             return
@@ -44,7 +44,7 @@ class OneOwner(Invariant):
 
     name = "O4 one owner"
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, GroupsMachine):
             return
@@ -54,8 +54,8 @@ class OneOwner(Invariant):
                     owner.member_id in group.members and owner.since <= group.epoch,
                     f"{name}: {key} is owned by {owner}, of members {sorted(group.members)} in epoch {group.epoch}",
                 )
-            strangers = sorted({member for member in group.target.values() if member not in group.members})
-            self.require(not strangers, f"{name}: {strangers} are to read, and are no members")
+            unknown = sorted({member for member in group.target.values() if member not in group.members})
+            self.require(not unknown, f"{name}: {unknown} are to read, and are no members")
 
 
 State = list[tuple[object, ...]]
@@ -70,7 +70,7 @@ class EqualGroups(Invariant):
     def __init__(self) -> None:
         self._states: dict[GroupId, dict[LogIndex, State]] = {}
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, GroupsMachine) or machine.applied_index == 0 or not sight.has_applied:
             return

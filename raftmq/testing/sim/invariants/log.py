@@ -10,7 +10,7 @@ from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.batch import FLAG_CONTROL, FLAG_UNNUMBERED, decode_records
 from raftmq.core.records.entry import LogEntry
 from raftmq.errors import OverflowDropped
-from raftmq.testing.sim.invariants.base import Final, Invariant, Sight
+from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.oracle import Operation, OutOfRange, Partition, Send
 from raftmq.testing.sim.retaining import DepthPlan, Histories, History, too_deep
 from raftmq.testing.sim.world.node import SimNode
@@ -51,7 +51,7 @@ class ProducerSequences(Invariant):
         self._last: dict[tuple[GroupId, int], tuple[int, int]] = {}
         """Epoch and next sequence number, by group and producer."""
 
-    def committed(self, sight: Sight, entry: LogEntry) -> None:
+    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         if entry.kind is not EntryKind.DATA:
             return
         header = types_pb2.BatchHeader.FromString(entry.inline)
@@ -76,7 +76,7 @@ class CommittedEpochs(Invariant):
     def __init__(self) -> None:
         self._newest: dict[GroupId, Term] = {}
 
-    def committed(self, sight: Sight, entry: LogEntry) -> None:
+    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         newest = self._newest.get(sight.group_id, Term(0))
         if entry.term != newest:
             self.require(
@@ -94,7 +94,7 @@ class BatchesWhole(Invariant):
     def __init__(self) -> None:
         self._following: dict[GroupId, int] = {}
 
-    def committed(self, sight: Sight, entry: LogEntry) -> None:
+    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         following = self._following.get(sight.group_id, 0)
         if entry.base_offset != following:
             self.violated(
@@ -131,8 +131,8 @@ class LogStart(Invariant):
         self._trimmed: dict[GroupId, tuple[LogIndex, Offset]] = {}
         """Up to which entry trims were judged, and the highest start that they ask for."""
 
-    def saw(self, sight: Sight) -> None:
-        group, machine = sight.group, sight.group.machine
+    def saw(self, sight: ReplicaObservation) -> None:
+        replica, machine = sight.group, sight.group.machine
         before, log_start = sight.before, sight.log_start
         if before is not None and before.process is sight.process:
             if log_start < before.log_start:
@@ -142,9 +142,9 @@ class LogStart(Invariant):
         if log_start > self._newest.get(sight.group_id, 0):
             self._newest[sight.group_id] = log_start
             self._judge(sight, log_start)
-        if not (group.row.anchor.offset <= machine.whole_from and log_start <= machine.next_offset):
+        if not (replica.row.anchor.offset <= machine.whole_from and log_start <= machine.next_offset):
             self.violated(
-                f"{sight}: entries from offset {group.row.anchor.offset} on, compacted before {machine.whole_from}, "
+                f"{sight}: entries from offset {replica.row.anchor.offset} on, compacted before {machine.whole_from}, "
                 f"reads from {log_start} on, "
                 f"the end at {machine.next_offset}"
             )
@@ -161,7 +161,7 @@ class LogStart(Invariant):
                 f"[{operation.start}, {operation.end}], it starts at {self._newest.get(group or GroupId(0))}",
             )
 
-    def _judge(self, sight: Sight, log_start: Offset) -> None:
+    def _judge(self, sight: ReplicaObservation, log_start: Offset) -> None:
         """Look at the trims that have brought this start. Few steps come here."""
         history = self._histories.of(sight.group_id)
         judged, asked = self._trimmed.get(sight.group_id, (LogIndex(0), Offset(0)))
@@ -177,7 +177,7 @@ class LogStart(Invariant):
         self._trimmed[sight.group_id] = max(applied, judged), asked
         self.require(log_start <= asked, f"{sight}: begins at {log_start}, and the log says {asked}")
 
-    def _expect_allowed(self, sight: Sight, history: History, trim: LogEntry, start: Offset) -> None:
+    def _expect_allowed(self, sight: ReplicaObservation, history: History, trim: LogEntry, start: Offset) -> None:
         """Extents go one after the other, the oldest first: it is enough to look at the last record that goes."""
         image = self._histories.metadata()
         found = image.partition(sight.group_id)
@@ -246,8 +246,8 @@ class Receipts(Invariant):
 
     def _replicas(self, partition: Partition) -> tuple[GroupId, int] | None:
         for node in self._nodes.values():
-            if node.assembly is not None:
-                image: MetadataImage = node.assembly.controller.image
+            if node.node_core is not None:
+                image: MetadataImage = node.node_core.controller.image
                 topic = image.topics.get(partition.topic)
                 if topic is not None:
                     record = topic.partitions[partition.number]

@@ -12,7 +12,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind
 from raftmq.core.records.entry import LogEntry
-from raftmq.testing.sim.invariants.base import Final, Invariant, Sight
+from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.oracle import Answer, Operation, TopicChange
 from raftmq.testing.sim.retaining import Histories
 from raftmq.testing.sim.world.node import NodeProcess
@@ -37,7 +37,7 @@ class Topics(Invariant):
         self._asked: dict[tuple[str, str], list[tuple[LogIndex, TopicChange]]] = defaultdict(list)
         """With the last entry that was committed before."""
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         if sight.group_id != CONTROLLER_GROUP:
             return
         for index in range(self._done + 1, sight.commit + 1):
@@ -113,10 +113,10 @@ class ToldLeaders(Invariant):
         self._leaders: dict[tuple[GroupId, Term], NodeId] = {}
         self._reported: dict[tuple[str, GroupId], Term] = {}
 
-    def saw(self, sight: Sight) -> None:
-        assembly = sight.process.assembly
-        assert assembly is not None
-        answered = assembly.host.leader_of(sight.group_id)
+    def saw(self, sight: ReplicaObservation) -> None:
+        node_core = sight.process.node_core
+        assert node_core is not None
+        answered = node_core.local_partitions.leader_of(sight.group_id)
         if answered is not None:
             node, term = answered
             first = self._leaders.setdefault((sight.group_id, term), node)
@@ -186,7 +186,7 @@ class EqualImages(Invariant):
         self._images = [self._reference.image]
         """The reference image after each entry, by log index."""
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, MetadataMachine) or not sight.has_applied:
             return

@@ -23,7 +23,7 @@ from raftmq.testing.history.properties.queues import (
     queue_tokens,
 )
 from raftmq.testing.sim.ack_and_publish import is_result
-from raftmq.testing.sim.invariants.base import Final, Invariant, Sight
+from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.oracle import Partition, PublishedResults, named
 from raftmq.testing.sim.queue_truth import Group, LetterOf, QueueLog, QueueOutcome, acknowledged
 from raftmq.testing.sim.retaining import stored
@@ -156,7 +156,7 @@ class OnePlace(Invariant):
     def __init__(self) -> None:
         self._rows: dict[tuple[GroupId, LogIndex], bytes] = {}
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, PartitionMachine) or not machine.queues or not sight.has_applied:
             return
@@ -167,29 +167,29 @@ class OnePlace(Invariant):
 
     def final(self, final: Final) -> None:
         for node in final.nodes:
-            for group in node.core.replicas.groups.values():
-                if isinstance(group.machine, PartitionMachine) and group.machine.queues:
-                    self._look(group, group.machine)
+            for replica in node.core.replicas.groups.values():
+                if isinstance(replica.machine, PartitionMachine) and replica.machine.queues:
+                    self._look(replica, replica.machine)
 
-    def _numbers(self, group: Replica, machine: PartitionMachine) -> None:
+    def _numbers(self, replica: Replica, machine: PartitionMachine) -> None:
         try:
             for queue in machine.queues.groups.values():
                 check_numbers(queue)
         except AssertionError as error:
-            self.violated(f"group {group.id}: {group.me}: {error}")
+            self.violated(f"group {replica.id}: {replica.me}: {error}")
 
-    def _look(self, group: Replica, machine: PartitionMachine) -> None:
+    def _look(self, replica: Replica, machine: PartitionMachine) -> None:
         try:
             machine.queues.check(Now(machine.log_tick, machine.wall_ms))
         except AssertionError as error:
-            self.violated(f"group {group.id}: {group.me}: {error}")
+            self.violated(f"group {replica.id}: {replica.me}: {error}")
         total = blake2b(digest_size=16)
         for kind, key, value in machine.queues.all_rows():
             total.update(b"%d %d %d " % (kind, len(key), len(value)) + key + value)
         rows = total.digest()
         self.require(
-            self._rows.setdefault((group.id, machine.applied_index), rows) == rows,
-            f"group {group.id} at applied index {machine.applied_index}: {group.me} has another state",
+            self._rows.setdefault((replica.id, machine.applied_index), rows) == rows,
+            f"group {replica.id} at applied index {machine.applied_index}: {replica.me} has another state",
         )
 
 
@@ -331,8 +331,8 @@ class DeadLetters(Invariant):
                     group = judged.groups.get(named(partition))
                     if group is not None:
                         known |= self._check(judged, partition, group, final)
-        strangers = sorted(final.letters.keys() - known)
-        self.require(not strangers, f"{strangers[:1]}: it was never parked, and is among the dead letters")
+        unknown = sorted(final.letters.keys() - known)
+        self.require(not unknown, f"{unknown[:1]}: it was never parked, and is among the dead letters")
 
     def _check(self, judged: QueueOutcome, partition: Partition, group: Group, final: Final) -> set[LetterOf]:
         where, copied = named(partition), set[LetterOf]()

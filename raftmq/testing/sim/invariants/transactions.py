@@ -15,7 +15,7 @@ from raftmq.core.records.entry import LogEntry
 from raftmq.core.transactions.machine import TransactionsMachine
 from raftmq.core.transactions.transaction import Transaction
 from raftmq.testing.history.history import Outcome
-from raftmq.testing.sim.invariants.base import Final, Invariant, Sight
+from raftmq.testing.sim.invariants.base import Final, Invariant, ReplicaObservation
 from raftmq.testing.sim.oracle import Partition, Unit
 from raftmq.testing.sim.queue_truth import replay
 from raftmq.testing.sim.retaining import Histories
@@ -41,7 +41,7 @@ class StableEnd(Invariant):
     def __init__(self) -> None:
         self._partitions: dict[GroupId, _Partition] = {}
 
-    def committed(self, sight: Sight, entry: LogEntry) -> None:
+    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         known = self._partitions.setdefault(sight.group_id, _Partition())
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
             header = types_pb2.BatchHeader.FromString(entry.inline)
@@ -53,7 +53,7 @@ class StableEnd(Invariant):
         if known.ends[-1] < known.ends[-2]:
             self.violated(f"group {sight.group_id}: entry {entry.index} takes readers back to {known.ends[-1]}")
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         machine, known = sight.group.machine, self._partitions.get(sight.group_id)
         if known is None or not isinstance(machine, PartitionMachine) or machine.applied_index >= len(known.ends):
             return
@@ -83,7 +83,7 @@ class Decisions(Invariant):
         self._found: dict[tuple[int, int, int, bool], str] = {}
         """Ends in partitions, and where the first one stands."""
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         if not isinstance(sight.group.machine, TransactionsMachine):
             return
         machine = self._machines.setdefault(sight.group_id, TransactionsMachine())
@@ -101,7 +101,7 @@ class Decisions(Invariant):
             first = self._decided.setdefault((last.producer_id, last.epoch, last.number), last.commit)
             self.require(first == last.commit, f"{last} was decided otherwise before")
 
-    def committed(self, sight: Sight, entry: LogEntry) -> None:
+    def committed(self, sight: ReplicaObservation, entry: LogEntry) -> None:
         if entry.kind is EntryKind.DATA and entry.version == TRANSACTION_VERSION:
             header = types_pb2.BatchHeader.FromString(entry.inline)
             if header.flags & FLAG_CONTROL:
@@ -122,7 +122,7 @@ class EqualCoordinators(Invariant):
     def __init__(self) -> None:
         self._states: dict[tuple[GroupId, LogIndex], dict[str, Transaction]] = {}
 
-    def saw(self, sight: Sight) -> None:
+    def saw(self, sight: ReplicaObservation) -> None:
         machine = sight.group.machine
         if not isinstance(machine, TransactionsMachine) or machine.applied_index == 0 or not sight.has_applied:
             return

@@ -100,7 +100,7 @@ def _is_trim(entry: LogEntry) -> bool:
 
 
 def _is_compaction(entry: LogEntry) -> bool:
-    return entry.kind is EntryKind.COMMAND and entry.version == commands.FOLD_VERSION
+    return entry.kind is EntryKind.COMMAND and entry.version == commands.COMPACT_COMMAND_VERSION
 
 
 def _records(partition: int, entries: list[LogEntry]) -> Iterator[Stored]:

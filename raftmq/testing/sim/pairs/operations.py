@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from raftmq.errors import InvalidArgument, PreconditionFailed, UnknownTopic
-from raftmq.node.backup.taking import Taking
+from raftmq.node.backup.taking import BackupJob
 from raftmq.testing.sim.pairs.context import Context
 from raftmq.testing.sim.pairs.features import (
     ADDED_PARTITIONS,
@@ -138,7 +138,9 @@ class Operator:
         for attempt in count():
             backup, directory = Request(invoked=context.now()), Path(self._scratch.name, str(attempt))
             with context.tolerating_errors():
-                taking = Taking(client.backups, directory, lambda: WALL_START_MS + context.cluster.agenda.now // 1000)
+                taking = BackupJob(
+                    client.backups, directory, lambda: WALL_START_MS + context.cluster.agenda.now // 1000
+                )
                 if not (await taking.run("sim", client.cluster_id)).missing:
                     backup.succeeded(context.now())
                     self.backup = backup, directory

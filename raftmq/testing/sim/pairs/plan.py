@@ -43,13 +43,13 @@ class PairPlan:
     restored_nodes: int = 1
     """The size of the cluster that a backup is restored to."""
 
-    def tune(self, assembly: NodeCore) -> None:
+    def tune(self, node_core: NodeCore) -> None:
         """Make a node that is about to start remove records early, even while a replica is down."""
         interval = self.maintenance_ms
-        assembly.replicas.maintenance.tune(trim_interval=interval, waited_for=interval, held_bytes_max=0)
-        assembly.replicas.maintenance.compactor.little_ms = 300
-        assembly.controller.internal_partitions = 1
-        assembly._expiry.INTERVAL_S = 0.5
+        node_core.replicas.maintenance.tune(trim_interval=interval, waited_for=interval, held_bytes_max=0)
+        node_core.replicas.maintenance.compactor.little_ms = 300
+        node_core.controller.internal_partitions = 1
+        node_core._expiry.INTERVAL_S = 0.5
 
 
 def draw_pairs(rng: Random, plan: Plan) -> PairPlan | None:

@@ -267,10 +267,10 @@ class PairRun:
     def _count_evidence(self, logs: Sequence[TopicLogs]) -> None:
         context, counts = self._context, self._context.counts
         counts["records in deleted topics"] += sum(len(deleted.records) for deleted in logs[:-1])
-        counts["calls refused for the depth limit"] += self._cluster.network.refusals[QueueFull.reason]
+        counts["calls refused for the depth limit"] += self._cluster.network.rejections[QueueFull.reason]
         for process in self._cluster.processes:
-            if process.assembly is not None:
-                dropped = process.assembly.replicas.maintenance.overflows.dropped
+            if process.node_core is not None:
+                dropped = process.node_core.replicas.maintenance.overflows.dropped
                 counts["records dropped for newer ones"] += dropped.total()
         for one in logs:
             counts["compactions committed"] += one.compactions

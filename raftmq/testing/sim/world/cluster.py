@@ -40,7 +40,7 @@ class Failure(Exception):
     """Something that must never happen has happened; the cause says what."""
 
 
-class NotWell(AssertionError):
+class RecoveryTimeout(AssertionError):
     """A healed cluster did not come back in time."""
 
 
@@ -104,7 +104,7 @@ class SimCluster:
     def expect(self, micros: int, holds: Callable[[], bool], complaint: str) -> None:
         """Run until `holds` does. Raises NotWell after `micros` of virtual time."""
         if not self.run(micros, holds):
-            raise NotWell(complaint)
+            raise RecoveryTimeout(complaint)
 
     def expect_well(self, micros: int, unwell: Callable[[], str], complaint: str) -> None:
         """The same, until `unwell` has nothing to say. It is asked now and then: after every step that would cost more
@@ -117,7 +117,7 @@ class SimCluster:
             return asked != before and not unwell()
 
         if not self.run(micros, is_well):
-            raise NotWell(f"{complaint}: {unwell()}")
+            raise RecoveryTimeout(f"{complaint}: {unwell()}")
 
     def client(self, name: str = "client") -> tuple[Process, Client]:
         process = self.client_process(name)
@@ -187,7 +187,7 @@ class SimCluster:
     @property
     def assemblies(self) -> list[ObservedCore]:
         """Of the nodes that run and belong to a cluster."""
-        return [node.assembly for node in self.nodes.values() if node.assembly is not None]
+        return [node.node_core for node in self.nodes.values() if node.node_core is not None]
 
     def serving(self, group_id: int) -> list[SimNode]:
         """The nodes whose replicas serve as the group's leader; none that is stopped."""
@@ -196,8 +196,8 @@ class SimCluster:
             for node in self.nodes.values()
             if node.process is not None
             and not node.process.is_paused
-            and node.assembly is not None
-            and (group := node.assembly.replicas.group(GroupId(group_id))) is not None
+            and node.node_core is not None
+            and (group := node.node_core.replicas.group(GroupId(group_id))) is not None
             and group.can_serve()
         ]
 
@@ -215,11 +215,11 @@ class SimCluster:
         if process.is_alive:
             self.storage_failed(process.node)
 
-    def starts_anew(self, process: NodeProcess) -> None:
+    def on_restart(self, process: NodeProcess) -> None:
         self.note(process.name, "starts anew: its disk was put back")
-        self.agenda.after(0, self._start_anew, process)
+        self.agenda.after(0, self._restart_process, process)
 
-    def _start_anew(self, process: NodeProcess) -> None:
+    def _restart_process(self, process: NodeProcess) -> None:
         if process.is_alive:
             process.node.kill()
             process.node.store.kill()

@@ -107,7 +107,7 @@ class Network:
     def __init__(self, cluster: SimCluster) -> None:
         self.conditions = replace(cluster.plan.conditions, call_loss=0.0)
         self.delivered = 0
-        self.refusals: Counter[str] = Counter()
+        self.rejections: Counter[str] = Counter()
         """How calls to nodes failed, by reason."""
         self.transfers: Counter[str] = Counter()
         """What became of snapshots on their way."""
@@ -220,7 +220,7 @@ class Network:
     def _greeted(self, dialer: Dialer, attempt: int, process: NodeProcess) -> None:
         """On the target's loop: its listener reads the hello."""
         stream = Stream(dialer, process)
-        if process.assembly is not None and dialer.source.is_alive and process.accept(stream):
+        if process.node_core is not None and dialer.source.is_alive and process.accept(stream):
             self.later(self._answered, dialer, attempt, stream)
         else:
             self.later(dialer.source.post, dialer.refused, attempt)
@@ -348,7 +348,7 @@ class Call:
         self._answer: asyncio.Future[bytes] = source.loop.create_future()
         self._task: asyncio.Task[None] | None = None
         self._target: NodeProcess | None = None
-        self._patience: Handle | None = None
+        self._deadline_timer: Handle | None = None
         """Of the target: the request names its deadline."""
 
     async def run(self) -> bytes:
@@ -407,7 +407,7 @@ class Call:
 
     def _start(self, target: NodeProcess) -> None:
         self._task = target.loop.create_task(self._work(target))
-        self._patience = target.loop.call_later(self._timeout_s, self._cancel)
+        self._deadline_timer = target.loop.call_later(self._timeout_s, self._cancel)
 
     def _cancel(self) -> None:
         if self._target is not None and self._task is not None and self._target.is_alive:
@@ -417,7 +417,7 @@ class Call:
         try:
             data = await self._serve(target)
         except RaftmqError as error:
-            self._network.refusals[error.reason] += 1
+            self._network.rejections[error.reason] += 1
             wire = grpc_status.encode(error)
             self._reply(grpc_status.decode(wire.code, wire.message, wire.trailers))
         except Exception as bug:  # noqa: BLE001  an unhandled error in a call is a finding
@@ -426,8 +426,8 @@ class Call:
             self._reply(data)
         finally:
             target.calls.pop(self, None)
-            if self._patience is not None:
-                self._patience.cancel()
+            if self._deadline_timer is not None:
+                self._deadline_timer.cancel()
 
     def _reply(self, result: bytes | RaftmqError) -> None:
         if self._is_lost():

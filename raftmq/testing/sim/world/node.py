@@ -75,9 +75,9 @@ class ObservedCore(NodeCore):
         maintenance.apply_settings({}, {})
         maintenance.apply_settings = lambda *settings: None  # type: ignore[method-assign]
 
-    def group_progressed(self, group: Replica) -> None:
-        super().group_progressed(group)
-        self.touched.add(group.id)
+    def group_progressed(self, replica: Replica) -> None:
+        super().group_progressed(replica)
+        self.touched.add(replica.id)
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
         super().replica_started_over(group, reason)
@@ -186,12 +186,12 @@ class SimNode:
         self.losses += 1
 
     @property
-    def assembly(self) -> ObservedCore | None:
-        return None if self.process is None else self.process.assembly
+    def node_core(self) -> ObservedCore | None:
+        return None if self.process is None else self.process.node_core
 
     @property
     def core(self) -> ObservedCore:
-        """``assembly``, of a node that runs and belongs to a cluster."""
+        """``node_core``, of a node that runs and belongs to a cluster."""
         assert self.process is not None, f"node {self.number} does not run"
         return self.process.core
 
@@ -203,18 +203,18 @@ class SimNode:
     @property
     def is_missed(self) -> bool:
         """Some replica is suspect, or not even there again, since the disk lost what it had synced."""
-        rows, assembly = self.durable.rows, self.assembly
+        rows, node_core = self.durable.rows, self.node_core
         if not self._has_started_since or any(group not in rows or rows[group].suspect for group in self._held):
             return True
         # One that has just found out has yet to write it down, and the disk may hang.
-        running = {} if assembly is None else assembly.replicas.groups
+        running = {} if node_core is None else node_core.replicas.groups
         return any(group in running and running[group].row.suspect for group in self._held)
 
     @property
     def is_halted(self) -> bool:
         """Some replica here takes no further part."""
-        assembly = self.assembly
-        return assembly is not None and any(group.halted for group in assembly.replicas.groups.values())
+        node_core = self.node_core
+        return node_core is not None and any(group.halted for group in node_core.replicas.groups.values())
 
     def describe(self) -> str:
         """For people: the process and its replicas."""
@@ -222,18 +222,18 @@ class SimNode:
         if process is None:
             return f"node {self.number}: down"
         head = f"node {self.number}: boot {process.info.boot}" + (" PAUSED" if process.is_paused else "")
-        if process.assembly is None:
+        if process.node_core is None:
             return f"{head}, in no cluster yet: {process.waiting_for}"
         lines = [head]
-        for group_id, group in process.assembly.replicas.groups.items():
-            status_ = group.node.status()
+        for group_id, replica in process.node_core.replicas.groups.items():
+            status_ = replica.node.status()
             lines.append(
                 f"    group {group_id}: {status_.role.value} term {status_.term} leader "
                 f"{'-' if status_.leader is None else status_.leader.node} last {status_.last_index} "
                 f"persisted {status_.persisted_index} commit {status_.commit_index} applied {status_.applied_index} "
-                f"high watermark {group.machine.next_offset}"
+                f"high watermark {replica.machine.next_offset}"
                 + (" SUSPECT" if status_.suspect else "")
-                + (f" HALTED: {group.halted}" if group.halted else "")
+                + (f" HALTED: {replica.halted}" if replica.halted else "")
             )
         return "\n".join(lines)
 
@@ -248,7 +248,7 @@ class NodeProcess(Process):
         self.node = node
         self.number = node.number
         self.info = PeerInfo(NodeId(node.number), identity.store_id, identity.boot_count)
-        self.assembly: ObservedCore | None = None
+        self.node_core: ObservedCore | None = None
         self.driver: SimDriver | None = None
         self.links: Links | None = None
         self.has_lost_history = False
@@ -266,8 +266,8 @@ class NodeProcess(Process):
     @property
     def core(self) -> ObservedCore:
         """``assembly``, of a process that belongs to a cluster."""
-        assert self.assembly is not None, f"{self.name} is in no cluster"
-        return self.assembly
+        assert self.node_core is not None, f"{self.name} is in no cluster"
+        return self.node_core
 
     def start(self) -> None:
         self.loop.create_task(self._guarded())
@@ -276,7 +276,7 @@ class NodeProcess(Process):
         try:
             await self._main()  # made here: who is killed before its first step must leave no coroutine behind
         except HistoryLost:
-            self._cluster.starts_anew(self)
+            self._cluster.on_restart(self)
         except StorageError as error:
             self.storage_failed(error)
         except Exception as error:  # noqa: BLE001  the end of the process's main coroutine is a finding
@@ -295,17 +295,17 @@ class NodeProcess(Process):
             raise HistoryLost
         self.driver = SimDriver(self, Random(self.rng.getrandbits(64)))
         links = self.links = Links(self._network, self, Random(self.rng.getrandbits(64)))
-        assembly = ObservedCore(
+        node_core = ObservedCore(
             config, formation, store, links, self.driver, self.driver.wake, self.clock,
             Random(self.rng.getrandbits(64)), self._secrets.randbytes,
         )  # fmt: skip
-        assembly.touched = set(assembly.replicas.groups)
-        self._cluster.plan.tune(assembly)
-        self.assembly = assembly
+        node_core.touched = set(node_core.replicas.groups)
+        self._cluster.plan.tune(node_core)
+        self.node_core = node_core
         self._cluster.booted(self)
-        assembly.start()
-        self.driver.start(assembly.replicas)
-        await assembly.upkeep()
+        node_core.start()
+        self.driver.start(node_core.replicas)
+        await node_core.upkeep()
 
     def storage_failed(self, error: BaseException) -> None:
         self._cluster.failed(self, error)
@@ -314,10 +314,10 @@ class NodeProcess(Process):
         self.waiting_for = reason
 
     def after_turn(self) -> None:
-        assembly = self.assembly
-        groups: set[GroupId] = set() if assembly is None else assembly.touched
-        if assembly is not None and groups:
-            assembly.touched = set()
+        node_core = self.node_core
+        groups: set[GroupId] = set() if node_core is None else node_core.touched
+        if node_core is not None and groups:
+            node_core.touched = set()
         self._cluster.turned(self, groups)
 
     # -- what other nodes send ---------------------------------------------------------------------------------------
@@ -346,11 +346,11 @@ class NodeProcess(Process):
     def started(self, caller: int) -> ObservedCore:
         """For the peer listener, whom node `caller` calls. Raises NotReady, and PreconditionFailed for one that was
         removed."""
-        if self.assembly is None:
+        if self.node_core is None:
             raise NotReady("this node is still starting")
-        if self.assembly.has_removed(NodeId(caller)):
+        if self.node_core.has_removed(NodeId(caller)):
             raise was_removed(NodeId(caller))
-        return self.assembly
+        return self.node_core
 
     async def serve_client(self, method: str, request: bytes, remaining_ms: float) -> bytes:
         """What the client listener does. Raises RaftmqError."""
@@ -366,14 +366,14 @@ class NodeProcess(Process):
         async def send(answer: bytes) -> None:
             answers.append(answer)
 
-        allowance = Allowance(calls.quotas, self.core.host.budget, "", method)
+        allowance = Allowance(calls.quotas, self.core.local_partitions.budget, "", method)
         await calls.serve_stream(method, requests(), send, allowance, ANONYMOUS)
         return answers
 
     def _client_calls(self) -> CallDispatcher:
-        if self.assembly is None:
+        if self.node_core is None:
             raise grpc_status.decode("UNAVAILABLE", "no listener yet", ())
-        return self.assembly.calls
+        return self.node_core.dispatcher
 
     # -- forming a cluster -------------------------------------------------------------------------------------------
 
@@ -397,8 +397,8 @@ class NodeProcess(Process):
     def identified(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
         if self._seed is None:
             return empty_answer(self._me, self.node.config.cluster.seed_digest)
-        if self.assembly is not None:
-            return self.assembly.identified(request)
+        if self.node_core is not None:
+            return self.node_core.identified(request)
         return self._seed.answer(self._me, lost_history=self.has_lost_history)
 
 

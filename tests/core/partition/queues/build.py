@@ -20,7 +20,7 @@ from raftmq.core.partition.queues.commands import (
     QueueOp,
     Redrive,
     Redriven,
-    Refused,
+    Rejected,
     Reserve,
     Seek,
     Settle,
@@ -141,9 +141,9 @@ class Partition:
         assert isinstance(answer, Redriven)
         return answer
 
-    def extend(self, lease: LeaseId, lease_ms: int, elapsed: int = 0) -> Extended | Refused:
+    def extend(self, lease: LeaseId, lease_ms: int, elapsed: int = 0) -> Extended | Rejected:
         answer = self.ask(Extend(GROUP, lease, SECRET, lease_ms), elapsed)
-        assert isinstance(answer, Extended | Refused)
+        assert isinstance(answer, Extended | Rejected)
         return answer
 
     def flush(self) -> None:

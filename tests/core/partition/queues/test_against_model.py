@@ -262,7 +262,7 @@ class QueueAgainstModel(RuleBasedStateMachine):
         answer = self.partition.ask(commands.Hold(Offset(offset), b"r"))
         is_open = offset in self.model.records and self.model.records[offset].place != "closed"
         start = self.partition.machine.log_start_offset
-        assert isinstance(answer, commands.Refused) == (not is_open or offset < start or offset in self.held)
+        assert isinstance(answer, commands.Rejected) == (not is_open or offset < start or offset in self.held)
         if isinstance(answer, commands.Done):
             self.held.add(offset)
 

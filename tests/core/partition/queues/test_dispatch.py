@@ -18,7 +18,7 @@ steps = st.one_of(
 
 @given(st.lists(steps, max_size=200))
 def test_lanes_have_turns_and_each_its_lowest_first(steps: list[tuple[str, int]]) -> None:
-    ready, lane_of, away = Dispatch(is_fair=True), list[int](), set[int]()
+    ready, lane_of, down = Dispatch(is_fair=True), list[int](), set[int]()
     waiting: dict[int, set[int]] = {lane: set() for lane in LANES}
     cursor = 0
     for what, number in steps:
@@ -26,12 +26,12 @@ def test_lanes_have_turns_and_each_its_lowest_first(steps: list[tuple[str, int]]
             waiting[number].add(len(lane_of))
             ready.add(len(lane_of), 0, number)
             lane_of.append(number)
-        elif what == "again" and number in away:
-            away.remove(number)
+        elif what == "again" and number in down:
+            down.remove(number)
             waiting[lane_of[number]].add(number)
             ready.add(number, 0, lane_of[number])
-        elif what == "gone" and number < len(lane_of) and number not in away:
-            away.add(number)
+        elif what == "gone" and number < len(lane_of) and number not in down:
+            down.add(number)
             waiting[lane_of[number]].discard(number)
             ready.discard(number, 0, lane_of[number])
         elif what == "take":
@@ -41,5 +41,5 @@ def test_lanes_have_turns_and_each_its_lowest_first(steps: list[tuple[str, int]]
                 cursor = next((lane for lane in having if lane > cursor), having[0])
                 expected.append(min(waiting[cursor]))
                 waiting[cursor].remove(expected[-1])
-            away.update(expected)
+            down.update(expected)
             assert list(ready.take(number)) == expected

@@ -18,8 +18,8 @@ from raftmq.core.partition.queues.commands import (
     Hold,
     Overflowed,
     QueueCommand,
-    Refusal,
-    Refused,
+    Rejected,
+    RejectReason,
     Routed,
     Seek,
     SettleKind,
@@ -34,7 +34,7 @@ from raftmq.core.records.state import StateKind
 from tests.core.partition.queues.build import GROUP, SECRET, Partition
 
 SETTINGS = QueueSettings(lease_ms=1000)
-NOT_NEEDED = Refused(Refusal.NOT_NEEDED)
+NOT_NEEDED = Rejected(RejectReason.NOT_NEEDED)
 
 
 def parked(count: int, settings: QueueSettings = SETTINGS) -> Partition:

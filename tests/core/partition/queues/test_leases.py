@@ -13,8 +13,8 @@ from raftmq.core.partition.queues.commands import (
     Enqueue,
     Extended,
     Grant,
-    Refusal,
-    Refused,
+    Rejected,
+    RejectReason,
     Remove,
     Retime,
     Settle,
@@ -142,7 +142,7 @@ def test_a_lease_can_be_extended_and_never_gets_shorter() -> None:
     assert partition.extend(lease, 10) == Extended(1900)
     partition.wait(999)
     assert partition.group.ready == 0
-    assert partition.extend(lease, 1000, elapsed=1) == Refused(Refusal.LEASE_EXPIRED)
+    assert partition.extend(lease, 1000, elapsed=1) == Rejected(RejectReason.LEASE_EXPIRED)
     assert partition.group.ready == 1
 
 
@@ -156,7 +156,7 @@ def test_a_group_begins_where_it_is_told_to_within_the_log() -> None:
 def test_only_the_next_committed_records_are_introduced() -> None:
     partition = Partition(SETTINGS, 5)
     partition.publish(5)
-    stale = Refused(Refusal.STALE)
+    stale = Rejected(RejectReason.STALE)
     assert [partition.introduce(*span) for span in ((4, 6), (6, 7), (5, 11))] == [stale] * 3
     assert partition.introduce(5, 10) == DONE
     assert partition.group.frontier == 10
@@ -167,13 +167,13 @@ def test_an_unknown_group_is_refused_and_nothing_changes() -> None:
     before = partition.machine.all_rows()[1:]
     unknown = QueueId(99)
     ops = (Grant(unknown, "w", 1, SECRET), Remove(unknown), Enqueue(unknown, Offset(0), Offset(1)))
-    assert partition.ask_all(*ops) == (Refused(Refusal.UNKNOWN_GROUP),) * 3
+    assert partition.ask_all(*ops) == (Rejected(RejectReason.UNKNOWN_GROUP),) * 3
     assert partition.machine.all_rows()[1:] == before
 
 
 def test_older_settings_are_refused() -> None:
     partition = Partition(QueueSettings(version=3), 1)
-    assert partition.ask(Configure(GROUP, QueueSettings(version=3), Offset(0))) == Refused(Refusal.STALE)
+    assert partition.ask(Configure(GROUP, QueueSettings(version=3), Offset(0))) == Rejected(RejectReason.STALE)
     partition.ask(Configure(GROUP, QueueSettings(version=4, lease_ms=7), Offset(0)))
     assert partition.grant().deadline == 7
 

@@ -8,7 +8,15 @@ from typing import Any
 import pytest
 
 from raftmq.common.ids import LeaseId, Offset
-from raftmq.core.partition.queues.commands import DONE, Cancel, Configure, DeliveryOptions, Refusal, Refused, SettleKind
+from raftmq.core.partition.queues.commands import (
+    DONE,
+    Cancel,
+    Configure,
+    DeliveryOptions,
+    Rejected,
+    RejectReason,
+    SettleKind,
+)
 from raftmq.core.partition.queues.group import QueueCounter
 from raftmq.core.partition.queues.settings import Ordering, QueueSettings
 from tests.core.partition.queues.build import GROUP, Partition
@@ -128,10 +136,10 @@ def test_a_scheduled_record_can_be_cancelled_until_it_is_due() -> None:
     specials = [DeliveryOptions(Offset(offset), deliver_at_ms=at) for offset in (0, 1)]
     partition.introduce(0, 2, options=specials)
     assert partition.ask(Cancel(GROUP, Offset(0))) == DONE
-    assert partition.ask(Cancel(GROUP, Offset(0))) == Refused(Refusal.NOT_WAITING)
-    assert partition.ask(Cancel(GROUP, Offset(2))) == Refused(Refusal.UNKNOWN_RECORD)
+    assert partition.ask(Cancel(GROUP, Offset(0))) == Rejected(RejectReason.NOT_WAITING)
+    assert partition.ask(Cancel(GROUP, Offset(2))) == Rejected(RejectReason.UNKNOWN_RECORD)
     partition.wait(50)
-    assert partition.ask(Cancel(GROUP, Offset(1))) == Refused(Refusal.NOT_WAITING)
+    assert partition.ask(Cancel(GROUP, Offset(1))) == Rejected(RejectReason.NOT_WAITING)
     assert partition.grant().offsets == [1]
     assert partition.group.counters[QueueCounter.CANCELLED] == 1
 
@@ -140,7 +148,7 @@ def test_a_record_that_waits_for_a_retry_is_not_cancelled() -> None:
     """It was destroyed, after a worker had had it, and told as cancelled."""
     partition = Partition(PLAIN, 1)
     partition.settle(partition.grant().lease, SettleKind.RETRY, 0, delay_ms=500)
-    assert partition.ask(Cancel(GROUP, Offset(0))) == Refused(Refusal.NOT_WAITING)
+    assert partition.ask(Cancel(GROUP, Offset(0))) == Rejected(RejectReason.NOT_WAITING)
     assert partition.grant(elapsed=500).offsets == [0]
 
 
@@ -216,7 +224,7 @@ def test_partitions_share_a_drain_rate_exactly(rate: int, parts: int) -> None:
 def test_a_topic_that_grows_divides_the_drain_rate_anew() -> None:
     partition = Partition(QueueSettings(drain_per_s=10, drain_parts=2), 1)
     fewer, more = (QueueSettings(drain_per_s=10, drain_parts=parts) for parts in (1, 3))
-    assert partition.ask(Configure(GROUP, fewer, Offset(0))) == Refused(Refusal.STALE)
+    assert partition.ask(Configure(GROUP, fewer, Offset(0))) == Rejected(RejectReason.STALE)
     assert partition.ask(Configure(GROUP, more, Offset(0))) == DONE
     partition.restart()
     assert partition.group.settings == more

@@ -13,8 +13,8 @@ from raftmq.core.partition.queues.commands import (
     Enqueue,
     Granted,
     QueueCommand,
-    Refusal,
-    Refused,
+    Rejected,
+    RejectReason,
     Reserve,
     Seek,
     SettleKind,
@@ -62,7 +62,7 @@ def test_no_lease_of_theirs_runs_out_and_nobody_can_settle_or_extend_them() -> N
     for lease in (first.lease, LeaseId(first.lease + 1)):
         for kind in SettleKind:
             assert partition.settle(lease, kind, 0) == (LATE,)
-        assert partition.extend(lease, 1_000) == Refused(Refusal.LEASE_EXPIRED)
+        assert partition.extend(lease, 1_000) == Rejected(RejectReason.LEASE_EXPIRED)
     assert partition.machine.queues.due() == (None, None)
     partition.end(commit=True)
     assert not partition.group.open
@@ -83,7 +83,7 @@ def test_nothing_is_reserved_behind_the_end_nor_before_the_end_of_the_transactio
     granted = partition.grant(3)
     partition.reserve(granted.lease, 0)
     refused = Reserve(GROUP, granted.lease, SECRET, (1,), 1, 5)  # type: ignore[arg-type]
-    assert partition.ask(refused) == Refused(Refusal.FENCED)
+    assert partition.ask(refused) == Rejected(RejectReason.FENCED)
     partition.end(epoch=1)
     assert partition.reserve(granted.lease, 1, epoch=0) == ()
     assert partition.reserve(granted.lease, 1, epoch=1) == (OK,)
