@@ -1,0 +1,112 @@
+"""A rolling upgrade from the last release, a downgrade and another upgrade, all under load."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import raftmq
+from raftmq.cli.supervisor import LocalCluster
+from raftmq.core.metadata.features import CLUSTER_VERSION
+from raftmq.testing.history.launcher import started
+from tests.integration.clusters import configuration, show_logs
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+ROOT = Path(__file__).parents[2]
+RELEASED_COMMIT, RELEASED_CLUSTER_VERSION = "c962bb85", 12
+ORDERS_PER_STEP = 50
+
+
+@pytest.fixture
+def released_python(tmp_path: Path) -> str:
+    """A script that starts Python with the source of the last release."""
+    archive = subprocess.run(["git", "archive", RELEASED_COMMIT, "raftmq"], cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"this checkout does not have the commit {RELEASED_COMMIT}")
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    script = tmp_path / "python"
+    script.write_text(f'#!/bin/sh\ncd "{tmp_path}" && exec "{sys.executable}" "$@"\n')
+    script.chmod(0o755)
+    return str(script)
+
+
+class Load:
+    """A producer of orders, and a queue worker that bills each order in a transaction."""
+
+    def __init__(self, client: raftmq.Client) -> None:
+        self._client = client
+        self._progress = asyncio.Condition()
+        self.is_stopping = False
+        self.ordered = 0
+        self.billed: set[bytes] = set()
+
+    async def produce(self) -> None:
+        async with self._client.producer("orders", delivery_timeout_ms=120_000) as producer:
+            while not self.is_stopping:
+                await producer.send(b"%d" % self.ordered, partition=self.ordered % 3)
+                self.ordered += 1
+                await self.until_billed(self.ordered - ORDERS_PER_STEP)
+
+    async def bill(self) -> None:
+        async with self._client.queue("orders", "billing") as worker:
+            async for message in worker:
+                try:
+                    async with self._client.transaction("biller") as transaction:
+                        await transaction.send("bills", message.value)
+                        await transaction.ack(message)
+                except raftmq.RaftmqError as error:
+                    if error.outcome is raftmq.Outcome.NOT_APPLIED:
+                        continue  # the message is delivered again
+                async with self._progress:
+                    self.billed.add(message.value)
+                    self._progress.notify_all()
+
+    async def until_billed(self, count: int) -> None:
+        async with self._progress:
+            await self._progress.wait_for(lambda: len(self.billed) >= count)
+
+
+async def read(client: raftmq.Client, topic: str) -> list[raftmq.ConsumedRecord]:
+    async with client.consumer(topic, start="earliest", until="high_watermark") as consumer:
+        return [record async for record in consumer]
+
+
+async def test_an_upgrade_and_a_downgrade_lose_nothing(tmp_path, released_python, request):
+    cluster = LocalCluster(configuration(tmp_path / "cluster"), python=released_python)
+    request.addfinalizer(lambda: show_logs(cluster))
+    async with started(cluster), raftmq.connect(cluster.bootstrap) as client, asyncio.TaskGroup() as tasks:
+        await client.admin.create_topic(
+            "orders", partitions=3, queue_groups={"billing": raftmq.QueueSettings(lease_ms=3_000)}
+        )
+        await client.admin.create_topic("bills", partitions=3)
+        load = Load(client)
+        producing, billing = tasks.create_task(load.produce()), tasks.create_task(load.bill())
+
+        async def roll(python: str) -> None:
+            cluster.python = python
+            for node in cluster.nodes:
+                await (cluster.kill if node == 2 else cluster.stop)(node)
+                await cluster.start(node)
+                await cluster.wait_ready()
+                await load.until_billed(len(load.billed) + ORDERS_PER_STEP)
+
+        for python in (sys.executable, released_python, sys.executable):
+            await roll(python)
+            assert (await client.cluster.describe()).version.version == RELEASED_CLUSTER_VERSION
+        await client.cluster.raise_version(CLUSTER_VERSION)
+        await roll(sys.executable)
+
+        load.is_stopping = True
+        await producing
+        await load.until_billed(load.ordered)
+        billing.cancel()
+        orders = await read(client, "orders")
+        for partition in range(3):
+            stored = [int(record.value) for record in orders if record.partition == partition]
+            assert stored == list(range(partition, load.ordered, 3))
+        assert sorted(int(record.value) for record in await read(client, "bills")) == list(range(load.ordered))
