@@ -62,7 +62,7 @@ NO_LIMIT = DepthLimit()
 
 
 class _WithDepth:
-    """Combines the five settings of a depth limit to a `DepthLimit`."""
+    """Combines the five settings of a depth limit into a `DepthLimit`."""
 
     max_depth_records: int
     max_depth_bytes: int
@@ -176,7 +176,7 @@ class TopicSettings(_WithDepth):
 
     @property
     def deletes(self) -> bool:
-        """Whether records are removed by age and size. Else the newest of each key stays for ever."""
+        """Whether records are removed by age and size. Otherwise the latest value per key is kept forever."""
         return self.cleanup_policy != "compact"
 
 

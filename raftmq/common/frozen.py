@@ -1,11 +1,11 @@
-"""``@frozen``: a dataclass whose instances never change, for what a node creates by the thousand.
+"""The ``@frozen`` decorator: cheap immutable dataclasses for objects that a node creates by the thousand.
 
-To the type checker it is ``dataclass(frozen=True, slots=True)``: it refuses every assignment to a field. At run time
-nothing watches. A dataclass that does sets its own fields through ``object.__setattr__``, which makes one of five
-fields four times as slow to create, and a node creates several for every message that it sends or gets.
+The type checker sees ``dataclass(frozen=True, slots=True)`` and rejects every assignment to a field. Nothing is
+enforced at run time. A really frozen dataclass sets its fields through ``object.__setattr__``, which makes one with
+five fields four times as slow to create, and a node creates several for every message that it sends or receives.
 
-The generated methods are made when the first of them is called. There are hundreds of such classes, most processes use
-a few of them, and to compile all of their methods took a quarter of the time in which a node starts.
+The methods are generated when the first of them is called. There are hundreds of such classes and most processes use
+only a few. Compiling all their methods eagerly would take a quarter of a node's startup time.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _METHODS = ("__init__", "__repr__", "__eq__", "__hash__")
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def frozen(cls: type[T]) -> type[T]:
-    """Equal where all fields are, and hashable then."""
+    """Make `cls` a slotted dataclass whose instances are compared and hashed by their fields."""
     body = dict(cls.__dict__)
     cls.__doc__ = cls.__doc__ or cls.__name__  # or dataclass would work out a signature, of methods that are not there
     made = dataclass(slots=True, init=False, repr=False, eq=False)(cls)

@@ -1,4 +1,4 @@
-"""Errors on the wire: a `RaftmqError` as a ``google.rpc.Status`` with trailers, and back. Used by nodes and clients.
+"""Converts a `RaftmqError` to a gRPC status with trailers, and back. Nodes and clients both use it.
 
 A status of raftmq's own always carries::
 
@@ -168,7 +168,7 @@ def _error(
 
 
 def to_message(error: RaftmqError) -> types_pb2.Error:
-    """Return `error` as a part of an answer. Long texts are cut as in ``encode``."""
+    """Return `error` as a part of a response. Long texts are cut as in ``encode``."""
     message = types_pb2.Error(
         code=code_pb2.Code.Value(error.code),
         reason=error.reason,

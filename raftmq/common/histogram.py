@@ -1,4 +1,4 @@
-"""What parts of a node count about themselves while they work, cheaply. ``observe`` reads it on request."""
+"""Cheap histograms that the parts of a node update as they work. ``observe`` reads them on request."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ SECONDS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5,
 
 @frozen
 class Spread:
-    """A ``Histogram`` as it was at one moment."""
+    """A snapshot of a ``Histogram``."""
 
     bounds: tuple[float, ...]
     counts: tuple[int, ...]
@@ -22,7 +22,7 @@ class Spread:
 
 
 class Histogram:
-    """How many values were how large. One thread adds, any thread may read: a bisection and two additions each.
+    """Counts values in buckets. One thread adds, at the cost of a bisection and two additions, and any thread may read.
 
     A value that is added while another thread takes a ``spread`` may be in its counts and not yet in its total.
     """

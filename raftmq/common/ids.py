@@ -44,7 +44,7 @@ LeaseId = NewType("LeaseId", int)
 """One grant of a queue group in one partition, from 1 and growing: a later one is newer. Never reused."""
 
 Tick = NewType("Tick", int)
-"""Monotonic milliseconds handed in by the host. The pure core knows no other time."""
+"""Monotonic milliseconds that the caller passes in. The deterministic core knows no other time."""
 
 WallMs = NewType("WallMs", int)
 """Milliseconds since the Unix epoch."""
@@ -57,8 +57,8 @@ CONTROLLER_TOPIC = "(controller)"
 class ReplicaId(NamedTuple):
     """A voter or learner: a node *with* the disk it had when it was admitted.
 
-    Memberships hold these pairs, so that a node that comes back with another disk is another replica and its
-    votes count for nothing until it is admitted anew.
+    Memberships hold these pairs, so that a node that comes back with another disk is another replica and its votes
+    count for nothing until it is admitted again.
     """
 
     node: NodeId

@@ -65,7 +65,7 @@ class Setting:
     help: str
     low: int = 0
     high: int = NUMBER_MAX
-    """Of a text: the most characters."""
+    """For a text setting, this is the maximum number of characters."""
     choices: tuple[str, ...] = ()
     """The allowed words, in the order of their numbers in the log, which begin with 1. For a BOOL that is an
     enumeration in the API and the log: the words for False and True."""
@@ -108,7 +108,9 @@ class Setting:
         return f"{value // size}{'' if unit == 'B' else unit}"
 
     def parse(self, text: str) -> Value:
-        """Raises ValueError. The cluster checks `low` and `high`, as it may run another version with other limits."""
+        """Parse a value, or raise ValueError. The cluster checks `low` and `high`, as its version may have other
+        limits.
+        """
         match self.kind:
             case Kind.TEXT:
                 return text
@@ -134,7 +136,7 @@ class Setting:
         return value
 
     def check_type(self, value: Value) -> None:
-        """Raises ValueError for a text in place of a number or a bool."""
+        """Raise ValueError for a text in place of a number or a bool."""
         if isinstance(value, str) and self.kind not in (Kind.CHOICE, Kind.TEXT):
             try:
                 hint = f": write {self.parse(value)!r}"
@@ -143,8 +145,9 @@ class Setting:
             raise ValueError(f"{self.name} is {self.kind.in_code}, not {value!r}{hint}")
 
     def check(self, value: Value, prefix: str = "", *, low: int | None = None) -> None:
-        """Raises InvalidArgument. `prefix`: what precedes the field's path in the request. `low`: the lower limit,
-        where another setting raises it."""
+        """Raise InvalidArgument if `value` is beyond the limits. `prefix`: what precedes the field's path in the
+        request. `low`: the lower limit, where another setting raises it.
+        """
         low = self.low if low is None else low
         if self.kind is Kind.CHOICE and value not in self.choices:
             raise InvalidArgument(f"{self.name} is {value!r}, allowed are {self.limits}", field=prefix + self.path)
@@ -206,8 +209,9 @@ class Schema(Generic[SettingsT]):
         return [f"{name}={self[name].text(value)}" for name, value in values.items()]
 
     def check(self, settings: SettingsT, prefix: str = "") -> None:
-        """Raises InvalidArgument for the first setting that is beyond its limits. `prefix`: what precedes the field's
-        path in the request."""
+        """Raise InvalidArgument for the first setting that is beyond its limits. `prefix`: what precedes the field's
+        path in the request.
+        """
         for option in self:
             option.check(getattr(settings, option.name), prefix)
 
@@ -281,8 +285,9 @@ class Schema(Generic[SettingsT]):
                 raise InvalidArgument(f"{name} is {option.kind.in_code}, not {value!r}", field=prefix + name) from error
 
     def complete(self, settings: SettingsT) -> dict[str, Value]:
-        """Return the settings that answers and events contain: all but times of 0 that are 0 by default, and but the
-        fields of a nested message (such as `depth`) in which every setting has its default."""
+        """Return the settings that responses and events contain: all but times of 0 that are 0 by default, and but the
+        fields of a nested message (such as `depth`) in which every setting has its default.
+        """
         values = {option.name: getattr(settings, option.name) for option in self}
         written = {"", *(_parent(option.log) for option in self if values[option.name] != option.default)}
         return {

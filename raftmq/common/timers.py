@@ -1,7 +1,7 @@
-"""When what a node does again and again is done: at whole multiples of its interval, by the monotonic clock.
+"""Aligns a node's periodic tasks to whole multiples of their intervals on the monotonic clock.
 
-To wake a process costs more than most of what it then does, as its caches are cold. Intervals that are multiples of
-each other meet at these moments, so pings and all upkeep share the wake-ups of the heartbeats.
+Waking a process costs more than most of what it then does, because its CPU caches are cold. Intervals that are
+multiples of each other coincide at these moments, so pings and all maintenance share the wake-ups of the heartbeats.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ def turn_after(now: Tick, every_ms: int) -> Tick:
 
 
 def until_turn_s(every_s: float) -> float:
-    """From now to the next turn. One that is very near is left out: a timer may fire a little early."""
+    """Return the seconds until the next multiple of `every_s`. A very near one is skipped, as timers may fire early."""
     left_s = every_s - asyncio.get_running_loop().time() % every_s if every_s else 0.0
     return left_s + every_s if left_s < every_s / 4 else left_s
 

@@ -3,8 +3,8 @@
 ca.pem        authorities that are trusted: goes to all nodes and clients
 ca.key        signs certificates: stays where it was made, and goes to no node
 node-1.pem    certificate of node 1: goes to that node alone, with node-1.key
-access.seed   the secrets of access keys follow from it: goes to all nodes, and to nobody else
-admin.pem     a client's key, certificate and authorities in one file; commands use this file by themselves
+access.seed   derives the secrets of access keys: goes to all nodes, and to nobody else
+admin.pem     a client's key, certificate and authorities in one file; commands use this file automatically
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class CertificateDirectory:
         return self.tls.ca.with_name(f"{name}.pem")
 
     def authority(self) -> Authority:
-        """Raises CertificateError."""
+        """Load the cluster's certificate authority. Raises CertificateError."""
         return Authority.load(self.tls.ca, self.key)
 
     def issue(self, authority: Authority, *, days: int, replace: bool) -> list[Path]:

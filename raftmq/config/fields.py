@@ -1,4 +1,4 @@
-"""Hosts, ports and addresses as fields of the models: how they are checked, read and written."""
+"""The host, port and address field types of the models, with their validation and serialization."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The content of cluster.yml. ``ClusterConfig`` is the same on every node; ``NodeConfig`` is the view of a single node.
 
-``docs/configuration.md`` says what each key is for; here stands only what the code needs to know beside that. Times are
+``docs/configuration.md`` says what each key is for; the docstrings here add only what the code needs to know. Times are
 milliseconds and sizes are bytes; each name ends with its unit. All classes are frozen.
 
 There are two environment variables, which only the command line reads: ``RAFTMQ_CONFIG`` (the path of the file) and
@@ -94,7 +94,7 @@ class NodeEntry(Model):
 
     @property
     def ports(self) -> dict[str, int]:
-        """Where the node listens, by key: every field that is called so, but for ports of others that lead here."""
+        """The ports on which the node listens, by key. Advertised ports are not included."""
         keys = [key for key in type(self).model_fields if key.endswith("_port") and not key.startswith("advertised_")]
         return {key: port for key in keys if (port := getattr(self, key)) is not None}
 
@@ -181,7 +181,7 @@ class Tls(Model):
 
     @property
     def seed_file(self) -> Path:
-        """From which the secrets of access keys follow."""
+        """The file with the seeds from which the secrets of access keys are derived."""
         return self.access_seed or self.ca.with_name("access.seed")
 
     def files(self, node_id: int) -> NodeFiles:
@@ -196,7 +196,7 @@ def _check_user(name: str) -> str:
 
 
 class TokenIssuer(Model):
-    """A system whose JSON web tokens say who a caller is."""
+    """An identity provider whose JSON Web Tokens authenticate callers."""
 
     issuer: Annotated[str, Field(min_length=1)]
     audience: Annotated[str, Field(min_length=1)]
@@ -216,7 +216,7 @@ class TokenIssuer(Model):
 
 
 class Permissions(Model):
-    """Users may do only what rules allow them."""
+    """The ``permissions`` section, which turns on ACLs: users may do only what the rules allow."""
 
     administrators: Annotated[
         tuple[Annotated[str, AfterValidator(_check_user)], ...], Field(strict=False, max_length=1000)
@@ -235,11 +235,11 @@ class ClusterConfig(Model):
     reflection: bool = False
     kafka_create_topics: bool = True
     console: bool | None = None
-    """Nodes serve the console at their http ports. None: those whose port is a loopback one do."""
+    """Whether nodes serve the console on their HTTP ports. With None, only nodes that listen on loopback do."""
     tls: Tls | None = None
-    """None: connections are not encrypted."""
+    """The TLS settings, or None if connections are not encrypted."""
     permissions: Permissions | None = None
-    """None: every client that can connect may do everything."""
+    """The ACL settings, or None if every client that can connect may do everything."""
     insecure: bool = False
 
     @field_validator("defaults", "timeouts", "limits", "tls", "permissions", mode="before")
@@ -257,16 +257,20 @@ class ClusterConfig(Model):
 
     @property
     def is_closed(self) -> bool:
-        """Whether strangers can do nothing at the client port. Either each call needs a user, or each client a
-        certificate of the cluster's authority."""
+        """Whether unauthenticated clients can do nothing on the client port, because either every request needs a user
+        or every client needs a certificate from the cluster's authority.
+        """
         if self.tls is None:
             return False
         return self.permissions is not None or (self.tls.client_certificates and not self.tls.allow_plain_text)
 
     @property
     def knows_by_certificate(self) -> bool:
-        """Whether clients are known by their certificates alone, so that those without one are strangers. While plain
-        text is accepted there are no strangers, and clients that sign in can change to TLS before permissions come."""
+        """Whether certificates are the only way to authenticate, so that clients without one are rejected.
+
+        This is False while plain text is accepted, so that clients with a login can move to TLS before permissions are
+        turned on.
+        """
         if self.tls is None or self.accepts_both:
             return False
         return self.tls.client_certificates and self.permissions is None

@@ -1,4 +1,4 @@
-"""Where commands find the cluster, and the error for a file that cannot be used. Takes no time to import."""
+"""The default locations of the configuration, and ConfigError. This module is fast to import."""
 
 from __future__ import annotations
 

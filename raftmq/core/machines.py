@@ -1,4 +1,4 @@
-"""Which state machine a replica's log is for."""
+"""Chooses the state machine for a replica's log."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from raftmq.core.records.state import TopicKind
 from raftmq.core.transactions.machine import TransactionsMachine
 
 LogMachine = PartitionMachine | GroupsMachine | TransactionsMachine
-"""Of any group but the controller's."""
+"""The state machine of any Raft group except the controller's."""
 AnyMachine = LogMachine | MetadataMachine
 """Pure and deterministic: what it becomes depends on the entries alone."""
 
 
 def new_machine(kind: TopicKind) -> LogMachine:
-    """One that has applied nothing."""
+    """Return a new, empty state machine for a topic of this kind."""
     match kind:
         case TopicKind.RECORDS:
             return PartitionMachine()
@@ -27,5 +27,5 @@ def new_machine(kind: TopicKind) -> LogMachine:
 
 
 def machine_of(group: GroupId, kind: TopicKind) -> AnyMachine:
-    """As ``new_machine``, of any group."""
+    """Like ``new_machine``, but for any Raft group, including the controller's."""
     return MetadataMachine() if group == CONTROLLER_GROUP else new_machine(kind)

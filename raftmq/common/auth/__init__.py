@@ -1,8 +1,8 @@
-"""Who calls, and what a caller may do: everything that does not depend on how the calls arrive.
+"""Authentication and authorization, independent of the protocol that a request arrives by.
 
-callers   who makes a call
-keys      access keys, by which clients of SQS and SNS sign, and whose secrets are stored nowhere
-scram     logins in which the password never leaves the client
-sessions  tokens by which every node knows a caller that has signed in at one of them
-tokens    JSON web tokens of other systems
+callers   the identity behind a request
+keys      access keys, with which SQS and SNS clients sign requests; their secrets are never stored
+scram     SCRAM logins, in which the password never leaves the client
+sessions  session tokens, which one node issues and every node accepts
+tokens    JSON Web Tokens from external identity providers
 """

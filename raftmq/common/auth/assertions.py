@@ -1,4 +1,5 @@
-"""A login by a client certificate where the TLS handshake asks for none (``client_certificates: false``).
+"""Certificate logins for clusters whose TLS handshake does not request a client certificate (``client_certificates:
+false``).
 
 The client signs the node's challenge with the key of its certificate: a JSON web token with the certificate chain in
 its header ``x5c`` (RFC 7515), the audience ``raftmq login`` and the challenge as the claim ``nonce``. No IO.
@@ -27,7 +28,9 @@ _NO_MATCH = "the certificate is not signed by an authority that the cluster trus
 
 
 def make_assertion(pems: Pems, challenge: str) -> bytes:
-    """`pems`: with a certificate and its key. Raises Unauthenticated if nobody accepts signatures by such a key."""
+    """Sign `challenge` with the certificate and key in `pems`. Raises Unauthenticated if the key type is
+    unsupported.
+    """
     key = serialization.load_pem_private_key(pems.key, None)
     chain = [x509.load_pem_x509_certificate(pem) for label, pem in blocks(pems.certificate) if label == "CERTIFICATE"]
     content = {"aud": AUDIENCE, "nonce": challenge, "exp": int(time.time()) + VALID_S}
@@ -40,8 +43,10 @@ def make_assertion(pems: Pems, challenge: str) -> bytes:
 
 
 def check_assertion(data: bytes, roots: bytes, challenge: str) -> tuple[str, int]:
-    """The common name of the certificate, and its end in seconds since 1970. `roots`: authorities, as PEM. Raises
-    Unauthenticated."""
+    """Verify an assertion, and return the certificate's common name and its expiry in Unix seconds.
+
+    `roots` holds the trusted certificate authorities as PEM. Raises Unauthenticated.
+    """
     if len(data) > 4 * TOKEN_BYTES_MAX:
         raise Unauthenticated("the assertion is too long")
     try:
@@ -63,7 +68,7 @@ def check_assertion(data: bytes, roots: bytes, challenge: str) -> tuple[str, int
 
 
 def _verify(chain: list[x509.Certificate], roots: bytes) -> None:
-    """Raises VerificationError unless the first certificate is one for clients, by one of the `roots`."""
+    """Raise VerificationError unless the first certificate is a client certificate that chains to one of `roots`."""
     trusted = verification.Store(x509.load_pem_x509_certificates(roots))
     # A client's certificate need not have alternative names, which the defaults ask for.
     policy = verification.PolicyBuilder().store(trusted).time(dt.datetime.now(dt.UTC))

@@ -1,11 +1,11 @@
-"""The audit log: a JSON line for each change of the cluster by a user, and for each refusal.
+"""The audit log: one JSON line for each change that a user makes to the cluster, and for each denied request.
 
     {"time": "2026-12-21T10:22:51.123Z", "node": 1, "caller": "billing", "address": "ipv4:10.0.0.7:53120",
      "method": "Broker.Produce", "resources": ["topic orders"], "outcome": "PERMISSION_DENIED"}
 
-The node that the client talks to writes it, in a thread of its own: no call waits for the disk. JSON escapes line ends,
-so that no name from a request can forge a line. A caller gets at most `DENIALS_PER_S` lines a second for refusals; the
-next line says how many were left out. Files of `FILE_BYTES` are replaced in turn.
+The node that the client is connected to writes the line, in a separate thread, so no request waits for the disk. JSON
+escapes newlines, so a name in a request cannot forge a line. At most `DENIALS_PER_S` denials per second are logged for
+each caller, and the next line says how many were left out. Files are rotated at `FILE_BYTES`.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ FILES = 10
 
 
 def files() -> list[str]:
-    """The names of all files that there may be."""
+    """Return the names of all possible audit log files."""
     return [FILE, *(f"{FILE}.{number}" for number in range(1, FILES))]
 
 
 DENIALS_PER_S = 10
-"""For each caller; all callers without a name are one."""
+"""The limit per caller. All callers without a name share one limit."""
 CALLERS_MAX = 1_000
-"""Refused in the same second; further ones count as one."""
+"""The number of denied callers that are tracked per second. Further ones share one limit."""
 LINES_MAX = 10_000
-"""That wait for the disk; more are dropped, and counted."""
+"""The maximum number of lines that wait for the disk. Further lines are dropped and counted."""
 NAMES_SHOWN = 10
 NAME_CHARACTERS = 256
 
@@ -52,15 +52,15 @@ class AuditEvent:
     method: str
     """``Service.Method``."""
     resources: Sequence[str]
-    """As "topic orders"."""
+    """The affected resources, such as "topic orders"."""
     outcome: str
     """"OK", or the reason of the error."""
     address: str = ""
-    """Where the client connects from; empty: as ``client_address`` says."""
+    """The client's address. If it is empty, ``client_address`` is used."""
 
 
 class AuditLog:
-    """Writes `FILE` in a directory. Lives on one event loop."""
+    """Writes the audit log to `FILE` in a directory. Use it from one event loop only."""
 
     def __init__(
         self,
@@ -69,7 +69,9 @@ class AuditLog:
         may_write: Callable[[], bool] = lambda: True,
         now: Callable[[], datetime] = lambda: datetime.now(UTC),
     ) -> None:
-        """``may_write``: False while the node may be put back to a release that refuses a directory with such files."""
+        """Open the log. ``may_write`` returns False while the node may be downgraded to a release that rejects a data
+        directory with these files.
+        """
         self.dropped = 0
         """Lines lost because the disk did not take them."""
         self._node = node
@@ -85,11 +87,11 @@ class AuditLog:
         self._listener.start()
 
     def changed(self, event: AuditEvent) -> None:
-        """Note a change of the cluster, or that it failed."""
+        """Log a change to the cluster, or a failed attempt at one."""
         self._write(event)
 
     def refused(self, event: AuditEvent) -> None:
-        """Note a refusal, unless this caller had too many in this second."""
+        """Log a denial, unless this caller has exceeded its limit for this second."""
         second = int(self._now().timestamp())
         if second != self._second:
             self._second = second
@@ -102,8 +104,9 @@ class AuditLog:
             self._write(event)
 
     def login_failed(self, name: str, address: str) -> None:
-        """Note a wrong password for the user `name`, who need not exist; or a wrong signature, without a name if its
-        access key is unknown."""
+        """Log a wrong password for the user `name`, who need not exist; or a wrong signature, without a name if its
+        access key is unknown.
+        """
         resources = (f"user {name}",) if name else ()
         self.refused(AuditEvent(ANONYMOUS, "Access.Login", resources, "UNAUTHENTICATED", address))
 

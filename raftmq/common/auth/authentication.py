@@ -1,8 +1,7 @@
-"""Who is calling? The answer to passwords, session tokens, JSON web tokens and access keys, whatever protocol they
-arrive by.
+"""Authenticates callers by password, session token, JSON Web Token or access key, for every protocol.
 
-A credential is checked when it is seen for the first time and then remembered, until it expires or users change: a call
-costs a look-up. No IO but that of `TokenVerifier` and `Seeds`.
+A credential is verified when it is first seen, and then cached until it expires or the users change, so a request costs
+one lookup. Only `TokenVerifier` and `Seeds` do I/O.
 """
 
 from __future__ import annotations
@@ -29,10 +28,9 @@ from raftmq.common.frozen import frozen
 from raftmq.errors import InvalidArgument, NotReady, Unauthenticated
 
 REMEMBERED = 10_000
-"""Credentials; of more, the oldest are checked anew."""
+"""The number of cached credentials. Beyond it, the oldest are evicted and must be verified again."""
 TRUSTED_S = 300
-"""After so long, a JSON web token or a password that comes with each call is checked again: its issuer may have
-withdrawn the key."""
+"""A cached JSON Web Token or password is verified again after this time, because an issuer may have revoked its key."""
 WRONG = "the name or the password is wrong"
 
 
@@ -59,8 +57,9 @@ class SignedIn:
 
 
 Finish = Callable[[bytes], tuple[bytes, SignedIn]]
-"""Takes the client's proof, and returns the server's signature and the session. Raises Unauthenticated, Overloaded and
-InvalidArgument."""
+"""A function that takes the client's proof and returns the server's signature and the session. It raises
+Unauthenticated, Overloaded or InvalidArgument.
+"""
 
 
 @dataclass(slots=True)
@@ -68,13 +67,13 @@ class _CachedLogin:
     caller: Caller
     expires_s: float
     session: Session | None
-    """None: another credential, which is not bound to the version of a user."""
+    """The session, or None for other credentials, which are not bound to a user's version."""
     users: UserDirectory
-    """Those for which it was last checked."""
+    """The users against which the credential was last checked."""
 
 
 class Authenticator:
-    """Knows callers by their credentials, on one node and one event loop."""
+    """Identifies callers by their credentials. It serves one node and runs on one event loop."""
 
     def __init__(
         self,
@@ -84,7 +83,7 @@ class Authenticator:
         clock: Callable[[], float] = time.time,
         seeds: Seeds | None = None,
     ) -> None:
-        """`users`: the newest that the node knows. `clock`: seconds since 1970."""
+        """Create an authenticator. `users` returns the node's latest users, and `clock` the time in Unix seconds."""
         self._users = users
         self.cluster_id = cluster_id
         self._tokens = tokens
@@ -97,8 +96,9 @@ class Authenticator:
         server sets it."""
         self._known: OrderedDict[str, _CachedLogin] = OrderedDict()
         self._wrong: OrderedDict[str, int] = OrderedDict()
-        """Passwords that were refused, with the version of their user. The same one again is no guess: a browser or a
-        job that goes on sending an old one must not lock out everybody at its address."""
+        """Rejected passwords, with the version of their user. Repeating one does not count as a guess, because a
+        browser or job that keeps sending an old password must not lock out everyone at its address.
+        """
         self._signer: SessionSigner | None = None
         self._hashing = asyncio.Lock()
         self._key = secrets.token_bytes(32)
@@ -106,15 +106,15 @@ class Authenticator:
     # -- credentials that come with a call ---------------------------------------------------------------------------
 
     async def identify(self, authorization: str, address: str, *, is_encrypted: bool) -> Caller:
-        """The caller of a call with this ``authorization``, as HTTP has it. Raises Unauthenticated, whose text says
-        what is wrong, Overloaded where too many passwords were wrong, and NotReady where this node cannot tell yet.
+        """Return the caller for an HTTP-style ``authorization`` value. A password is rejected unless `is_encrypted`.
 
-        `is_encrypted`: a password that comes over a plain connection is refused.
+        Raises Unauthenticated with the reason, Overloaded after too many wrong passwords, or NotReady if this node
+        cannot decide yet.
         """
         return self.recall(authorization) or await self._check(authorization, address, is_encrypted=is_encrypted)
 
     def recall(self, authorization: str) -> Caller | None:
-        """The caller, if this credential is remembered and still holds."""
+        """Return the caller if this credential is cached and still valid."""
         known = self._known.get(self._name_of(authorization))
         if known is None or known.expires_s <= self._clock():
             return None
@@ -126,7 +126,7 @@ class Authenticator:
         return known.caller
 
     def _name_of(self, authorization: str) -> str:
-        """Under which a credential is remembered: no password stays in memory."""
+        """Return the cache key of a credential. Passwords are hashed, so that none stays in memory."""
         if authorization[:6].lower() != "basic ":
             return authorization
         return hmac.digest(self._key, authorization.encode("utf-8", "replace"), "sha256").hex()
@@ -158,7 +158,7 @@ class Authenticator:
         return caller
 
     def session(self, token: str) -> Session:
-        """What this token stands for now. Raises Unauthenticated, and NotReady where this node cannot tell yet."""
+        """Return the valid session of a token. Raises Unauthenticated, or NotReady if this node cannot decide yet."""
         users = self._users()
         session = self._signing(users).read(token)
         if session is None:
@@ -182,7 +182,7 @@ class Authenticator:
             raise Unauthenticated(WRONG)
         self._limits.check(name, address)
         mechanism = next(iter(MECHANISMS))
-        # One at a time: wrong passwords must not keep all processors busy, nor pass the limits side by side.
+        # Hash one at a time, so that wrong passwords can neither occupy every CPU nor pass the limits in parallel.
         async with self._hashing:
             self._limits.check(name, address)
             if not await asyncio.to_thread(matches, self._verifier(name, mechanism), password):
@@ -199,8 +199,9 @@ class Authenticator:
         """The user of an access key. `is_signed_by`: whether the request was signed by this secret. Raises UnknownKey,
         Unauthenticated, Overloaded where too many signatures were wrong, and Unavailable.
 
-        Wrong signatures count as wrong passwords do, but for each key apart. They differ with each request, so a
-        program that goes on with one wrong secret looks like one that guesses, and must not lock out its neighbours.
+        Wrong signatures are rate-limited like wrong passwords, but separately for each key. They differ with each
+        request, so a client that keeps using one wrong secret looks like one that guesses, and it must not lock out its
+        neighbours.
         """
         key = self._users().keys.get(key_id)
         secret = "" if key is None else await self.seeds.secret(key)
@@ -219,7 +220,7 @@ class Authenticator:
     # -- logins ------------------------------------------------------------------------------------------------------
 
     def begin(self, mechanism: str, first: bytes, address: str) -> tuple[bytes, Finish]:
-        """Begin a login by SCRAM: the challenge for the client, and what takes its proof. Raises InvalidArgument."""
+        """Begin a SCRAM login. Return the challenge and the function that checks the proof. Raises InvalidArgument."""
         if mechanism not in MECHANISMS:
             raise InvalidArgument(f"is none of {', '.join(MECHANISMS)}", field="mechanism")
         try:
@@ -249,11 +250,11 @@ class Authenticator:
     def sign_in(
         self, kind: SessionKind, name: str, version: int = 0, until_s: int = 2**62, lifetime_s: int = LIFETIME_S
     ) -> SignedIn:
-        """A session for a caller who has shown who it is. `until_s`: when it ends at the latest."""
+        """Issue a session to an authenticated caller. It ends at `until_s` at the latest."""
         if not Caller.user(name).name:
             raise Unauthenticated("the certificate names no user that this cluster can have")
         users, expires_s = self._users(), min(int(self._clock()) + lifetime_s, until_s)
-        while users.has_ended(name, expires_s):  # who logs out and in within a second gets another session
+        while users.has_ended(name, expires_s):  # a login in the same second as a logout gets another session
             expires_s += 1
         token = self._signing(users).sign(Session(kind, name, version, expires_s))
         return SignedIn(Caller.user(name), token, expires_s)

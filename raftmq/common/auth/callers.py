@@ -1,4 +1,4 @@
-"""Who makes a call: this cluster itself, a user, a client without a name, or a stranger."""
+"""The identity behind a request: a node of this cluster, a user, an unnamed client or an unauthenticated client."""
 
 from __future__ import annotations
 
@@ -16,22 +16,22 @@ USER_BYTES_MAX = 255
 
 class CallerKind(Enum):
     NODE = "node"
-    """A node of this cluster, for itself: it may do everything."""
+    """A node of this cluster, acting on its own behalf. It may do everything."""
     USER = "user"
     UNNAMED = "unnamed"
-    """Somebody whom the cluster has let in, by a certificate or at another node, and whose name is none of a user."""
+    """A client that was admitted by certificate or by another node, but has no valid user name."""
     ANONYMOUS = "anonymous"
-    """Whoever has reached a port. See ``raftmq.node.broker.security.admission``."""
+    """An unauthenticated client. See ``raftmq.node.broker.security.admission``."""
 
 
 @frozen
 class Caller:
-    """Kind and name. Only users have a name: a user that is called like a node is no node."""
+    """The principal that makes a request. Only users have a name, so no user name can impersonate a node."""
 
     kind: CallerKind
     name: str = ""
     proven_until_s: float = field(default=math.inf, compare=False)
-    """Until when this is surely the user, and nobody who has copied a token; in seconds since 1970."""
+    """The Unix time until which this is certainly the user, and not someone who has copied a token."""
 
     @classmethod
     def user(cls, name: str, proven_until_s: float = math.inf) -> Caller:
@@ -40,8 +40,9 @@ class Caller:
 
     @classmethod
     def let_in(cls, name: str) -> Caller:
-        """Who has shown a certificate of the cluster's authority with the common name `name`, or comes from another
-        node, which has let in the user `name`."""
+        """Return the caller for a trusted certificate with the common name `name`, or for a user that another node has
+        admitted.
+        """
         return UNNAMED if user_name_problem(name) else cls(CallerKind.USER, name)
 
     def __str__(self) -> str:
@@ -54,7 +55,7 @@ ANONYMOUS = Caller(CallerKind.ANONYMOUS)
 
 
 def by_certificate(certificate: Mapping[str, Any] | None) -> Caller:
-    """Who is at the other end of a connection. `certificate`: what Python's ``ssl`` says of it; none: a stranger."""
+    """Return the caller for a peer `certificate` from Python's ``ssl``. Without one, the caller is anonymous."""
     if not certificate:
         return ANONYMOUS
     names = (value for part in certificate.get("subject", ()) for name, value in part if name == "commonName")
@@ -62,7 +63,7 @@ def by_certificate(certificate: Mapping[str, Any] | None) -> Caller:
 
 
 def user_name_problem(name: str) -> str:
-    """Why `name` is no name of a user; empty: it is one."""
+    """Return why `name` is not a valid user name, or "" if it is valid."""
     if not name or len(name.encode("utf-8", "replace")) > USER_BYTES_MAX:
         return f"a user's name has 1 to {USER_BYTES_MAX} bytes"
     if name == "*":

@@ -1,13 +1,13 @@
-"""Slows down those who guess passwords, without shutting out the users whose passwords they guess.
+"""Rate-limits password guessing without locking out the users whose passwords are being guessed.
 
-Only failures count, and only at the moment at which a password is checked: any number of clients may sign in at once
-with the right one. A failure takes from two allowances, that of the address and that of the user's name:
+Only failures count, and only when a password is checked, so any number of clients may log in at once with the right
+one. A failure draws on two allowances, one for the address and one for the user name:
 
     address  10 at once, then one each 5 s     one machine that guesses stops here, and disturbs no other address
     user     50 at once, then two each second  many machines that guess the password of one user stop here
 
-Whoever has signed in before as this user from this address has an allowance apart from both, so that guesses of others
-do not keep the user out. Names that do not exist count as others do. Each node counts for itself. No IO.
+A user who has logged in from an address before has a separate allowance there, so other people's guesses cannot lock
+that user out. Names that do not exist are treated like any other. Each node counts on its own. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -21,12 +21,11 @@ from functools import lru_cache
 from raftmq.errors import Overloaded
 
 KEPT = 10_000
-"""Addresses, users and pairs of both that are remembered; of more, those that were not heard of for longest are
-forgotten."""
+"""The number of addresses, users and pairs of both that are tracked. The least recently used are evicted."""
 
 
 class _Allowance:
-    """Failures that are allowed, for each key."""
+    """A leaky bucket of allowed failures for each key."""
 
     def __init__(self, at_once: int, per_s: float) -> None:
         self._at_once = at_once
@@ -50,7 +49,7 @@ class _Allowance:
 
 
 class GuessLimits:
-    """See the module docstring. `now`: seconds, monotonic."""
+    """Limits failed logins by address and by user. `now` returns monotonic seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now

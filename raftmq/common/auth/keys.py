@@ -1,14 +1,13 @@
-"""Access keys: an id and a secret, by which the clients of SQS and SNS sign each request.
+"""Access keys, with which SQS and SNS clients sign each request. A key consists of an id and a secret.
 
-To check a signature takes the secret itself, so a verifier, as passwords have it, does not do. And yet no secret is
-stored. Nodes compute it when they need it:
+Checking a signature requires the secret itself, so a verifier like that of a password is not enough. Even so, no secret
+is stored. Nodes derive it when they need it:
 
     secret = HMAC(seed, id and user)
 
-The metadata has the id, the user and the name of the seed. The seed is in a file beside the certificates, which is in
-no data directory and no backup. Ids are random and chosen by a node, so no call can have a secret told a second time.
-
-The file may have several seeds, one a line. New keys come from the first; a key counts while its seed is there.
+The metadata holds the id, the user and the name of the seed. The seed is in a file next to the certificates, outside
+every data directory and backup. Ids are random and chosen by a node, so no request can reveal a secret a second time.
+The file may hold several seeds, one per line. New keys use the first, and a key is valid while its seed is in the file.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from raftmq.common.tls.pem import CertificateError, is_exposed, read
 from raftmq.errors import PreconditionFailed, Unauthenticated, Unavailable
 
 READ_EVERY_S = 2.0
-"""While keys are used. A new file needs no restart."""
+"""How often the seed file is reread while keys are in use. A new file needs no restart."""
 _SEED = re.compile(rb"[0-9a-fA-F]{64}")
 
 _log = structlog.get_logger(__name__)
@@ -59,7 +58,7 @@ def is_key_id(text: str) -> bool:
 
 
 def new_seed() -> bytes:
-    """A line of the file."""
+    """Generate a random seed, as one line of the seed file."""
     return f"{secrets.token_hex(32)}\n".encode()
 
 
@@ -69,13 +68,13 @@ def secret_of(seed: bytes, key_id: str, user: str) -> str:
 
 
 def seeds_in(text: bytes) -> dict[str, bytes]:
-    """The seeds of a file, in its order, by their names, which tell nothing of them. Other lines are passed over."""
+    """Return the seeds of a file in order, keyed by names that reveal nothing about them. Other lines are ignored."""
     found = (bytes.fromhex(line.decode()) for line in map(bytes.strip, text.splitlines()) if _SEED.fullmatch(line))
     return {hmac.digest(seed, b"name", "sha256")[:8].hex(): seed for seed in found}
 
 
 class Seeds:
-    """The file of seeds, as one node has it. `file`: None: the cluster has no certificates, and so no such file."""
+    """A node's cached copy of the seed file. `file` is None if the cluster has no certificates, and so no such file."""
 
     def __init__(self, file: Path | None = None, clock: Callable[[], float] = time.monotonic) -> None:
         self._file = file
@@ -84,7 +83,7 @@ class Seeds:
         self._read_at = -math.inf
         self._reading = asyncio.Lock()
         self._missed: set[str] = set()
-        """Seeds whose absence is in the log."""
+        """The missing seeds that were logged already."""
 
     async def by_name(self) -> Mapping[str, bytes]:
         if self._file is not None and self._is_stale():
@@ -107,7 +106,7 @@ class Seeds:
         )
 
     async def secret(self, key: AccessKey) -> str:
-        """Raises Unavailable if this node lacks the seed: another one may have it."""
+        """Derive a key's secret. Raises Unavailable if this node lacks the seed, since another node may have it."""
         seed = (await self.by_name()).get(key.seed)
         if seed is None:
             if key.seed not in self._missed:

@@ -1,4 +1,4 @@
-"""What a caller may do, by the rules of the moment. Any listener can ask: nothing here knows a protocol."""
+"""Authorization of callers by the current ACL rules. It is independent of any protocol, so every listener uses it."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from raftmq.common.auth.callers import Caller, CallerKind
 from raftmq.common.auth.rules import ALL_OPERATIONS, EVERYONE, Operation, Resource, Rules, is_own, rights
 
 NAME_CHARACTERS = 250
-"""One more than any name has: longer ones are decided, and remembered, by their beginning."""
+"""One more than the longest valid name. Longer names are decided and cached by this many leading characters."""
 DECISIONS_MAX = 10_000
-"""That are remembered. Callers may ask for any number of names, and then all are forgotten."""
+"""The number of cached decisions. Callers may request any number of names, so a full cache is cleared."""
 
 Sees = Callable[[Resource, str], bool]
 """Whether somebody may describe the thing of this kind and name."""
 
 
 def everything(_resource: Resource, _name: str) -> bool:
-    """What this cluster itself sees, and everybody without permissions."""
+    """Allow every resource to be described. This applies to the cluster itself, and to everyone if ACLs are off."""
     return True
 
 
@@ -25,7 +25,7 @@ _DESCRIBE = int(Operation.DESCRIBE)
 
 
 class Permissions:
-    """Decisions are remembered until the rules change."""
+    """Decides what callers may do, and caches the decisions until the ACL rules change."""
 
     def __init__(self, administrators: Collection[str], rules: Callable[[], Rules]) -> None:
         """`administrators`: users that may do everything, whatever the rules say."""
@@ -34,11 +34,13 @@ class Permissions:
         self._decided_by: Rules | None = None
         self._decisions: dict[tuple[str, Resource, str], int] = {}
         self._seen: set[tuple[str, Resource, str]] = set()
-        """What users could describe by rules before the present ones."""
+        """The resources that users could describe under earlier rules."""
 
     def rights(self, caller: Caller, resource: Resource, name: str) -> int:
-        """The operations that `caller` may do with `name`, added up. Only the name counts: whether there is such a
-        thing does not matter, and takes no time."""
+        """Return the bitmask of operations that `caller` may perform on `name`.
+
+        Only the name matters. Whether the resource exists affects neither the result nor the time taken.
+        """
         if caller.kind is not CallerKind.USER or caller.name in self.administrators:
             return self._decide({}, caller, resource, name)
         name = name[:NAME_CHARACTERS]
@@ -58,12 +60,11 @@ class Permissions:
         return known
 
     def has_seen(self, caller: Caller, resource: Resource, name: str) -> bool:
-        """Whether `caller` could describe it a while ago, so that nothing is given away by saying that this is over."""
+        """Return whether `caller` could recently describe the resource, so that reporting the loss leaks nothing."""
         return (caller.name, resource, name[:NAME_CHARACTERS]) in self._seen
 
     def may_with_any(self, caller: Caller, resource: Resource, operation: Operation) -> bool:
-        """Whether there is a name with which `caller` may do this, as far as what is allowed tells. What is denied is
-        not looked at."""
+        """Return whether any rule allows `caller` this operation on some name. Deny rules are not considered."""
         if caller.kind is CallerKind.NODE or caller.name in self.administrators:
             return True
         users = map(self._rules().get, (caller.name, EVERYONE))
@@ -71,7 +72,7 @@ class Permissions:
         return any(rule.resource is resource and rule.allow & operation for rule in found)
 
     def may_describe(self, caller: Caller, resource: Resource, name: str) -> bool:
-        """For lists: it remembers nothing."""
+        """Return whether `caller` may describe the resource. It is meant for listings, and bypasses the cache."""
         return bool(self._decide(self._rules(), caller, resource, name) & _DESCRIBE)
 
     def _decide(self, rules: Rules, caller: Caller, resource: Resource, name: str) -> int:

@@ -2,10 +2,10 @@
 
     id = mark of the user (17 bits), number (36 bits)
 
-A partition goes by the id of a batch: who writes under another producer's id can end that producer. With permissions
-each id therefore begins with a mark, which follows from the user's name and the cluster's secret: any node can check
-it, and none has to remember who got which id. Neither clients nor the log change. Two users have the same mark with a
-chance of 1 in 131,071; nobody can choose a name for its mark, as nobody knows the secret.
+A partition trusts the producer id in a batch, so a client that writes under another producer's id can fence it. With
+permissions each id therefore begins with a mark, which follows from the user's name and the cluster's secret: any node
+can check it, and none has to remember who got which id. Neither clients nor the log change. Two users have the same
+mark with a chance of 1 in 131,071; nobody can choose a name for its mark, as nobody knows the secret.
 
 36 bits are enough for 100 new producers a second, for 21 years. All 53 bits fit into a floating-point number, as which
 some languages read them. An id without a mark was given out before there were permissions, and is accepted.
@@ -24,19 +24,22 @@ NUMBER_BITS = 36
 MARK_BITS = 17
 TIMEOUT_MS = 10_000
 MARKS_MAX = 10_000
-"""That are remembered."""
+"""The number of cached marks."""
 
 
 class ProducerOwners:
     def __init__(self, secret: Callable[[], bytes], ensure_secret: Callable[[int], Awaitable[None]]) -> None:
-        """``secret``: the cluster's, which never changes; empty while there is none, or it is not known here."""
+        """Create the checker. ``secret`` returns the cluster's secret, which never changes, or b"" if it is not known
+        yet.
+        """
         self._secret = secret
         self._ensure_secret = ensure_secret
         self._mark = lru_cache(MARKS_MAX)(self._make_mark)
 
     async def own(self, caller: Caller, first: int) -> int:
-        """The first of some ids in a row, as those of `caller`. In a cluster that is too old for a secret they get no
-        mark. Raises as ``Controller.ensure_secret``."""
+        """Return `first`, the start of a range of ids, with the mark of `caller`. In a cluster that is too old for a
+        secret they get no mark. Raises as ``Controller.ensure_secret``.
+        """
         if not self._secret():
             try:
                 await self._ensure_secret(TIMEOUT_MS)
@@ -45,7 +48,7 @@ class ProducerOwners:
         return self._mark(caller.name) << NUMBER_BITS | first
 
     def check(self, caller: Caller, producer_id: int, field: str) -> None:
-        """Raises PermissionDenied if the id belongs to another user, and NotReady where this node cannot tell yet."""
+        """Raise PermissionDenied if the id belongs to another user, and NotReady where this node cannot tell yet."""
         if mark := producer_id >> NUMBER_BITS:
             if not self._secret():
                 raise NotReady("this node has yet to learn from the controller whose producer ids there are")

@@ -1,4 +1,4 @@
-"""Roles: ready-made rules for what most users are there for. Pure."""
+"""Roles, which are predefined sets of ACL rules for common kinds of users."""
 
 from __future__ import annotations
 

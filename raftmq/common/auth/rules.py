@@ -1,7 +1,7 @@
-"""Rules: what a user may and may not do with topics, groups, exchanges and the cluster. Pure.
+"""ACL rules, which say what a user may and may not do with topics, groups, exchanges and the cluster.
 
-A rule is about one user (or all, "*") and one name, a prefix ("orders.*") or all names ("*"). What any rule denies is
-denied; what no rule allows is not allowed. Any right on a thing includes describing it.
+A rule is about one user (or all, "*") and one name, a prefix ("orders.*") or all names ("*"). A deny rule always wins,
+and whatever no rule allows is denied. Any permission on a resource includes describing it.
 
     who      resource  name        allow         deny
     billing  topic     invoices.*  read, write
@@ -34,19 +34,24 @@ _OWN_TOPIC, _OWN = "__groups", "__raftmq"
 
 
 def is_own(name: str) -> bool:
-    """Whether `name` is kept for what raftmq makes for itself. Rules do not apply to such topics. Others may begin with
-    "__", too, as those of programs written for Kafka do."""
+    """Return whether `name` is reserved for raftmq's internal topics, to which ACL rules do not apply.
+
+    Other names may begin with "__" too, as those of some Kafka applications do.
+    """
     return name == _OWN_TOPIC or name.startswith(_OWN)
 
 
 def is_group_name(name: str) -> bool:
-    """Whether a consumer group may have this name. Kafka's clients call theirs as they like: "team/billing", "daily
-    report". Left out are line breaks and what else cannot be seen, and "*", by which rules mean any ending."""
+    """Return whether `name` is valid for a consumer group.
+
+    Kafka clients use arbitrary names, such as "team/billing" or "daily report". Only unprintable characters and "*",
+    the wildcard of ACL rules, are excluded.
+    """
     return 0 < len(name) <= NAME_MAX and name.isprintable() and ANY_NAME not in name
 
 
 class Operation(IntFlag):
-    """The numbers are on disk: never change or reuse a number."""
+    """The operations that an ACL rule can allow or deny. The numbers are on disk: never change or reuse a number."""
 
     READ = 1
     WRITE = 2
@@ -60,7 +65,7 @@ ALL_OPERATIONS = int(reduce(Operation.__or__, Operation))
 
 
 class Resource(IntEnum):
-    """The numbers are on disk: never change or reuse a number."""
+    """The kinds of resources that ACL rules apply to. The numbers are on disk: never change or reuse a number."""
 
     TOPIC = 1
     GROUP = 2
@@ -72,13 +77,13 @@ class Resource(IntEnum):
 
 @frozen
 class Rule:
-    """There is one rule at most for each user, resource and name."""
+    """An ACL rule. There is at most one for each user, resource and name."""
 
     user: str
     resource: Resource
     name: str
     allow: int = 0
-    """Operations, added up; so in `deny`."""
+    """A bitmask of operations, like `deny`."""
     deny: int = 0
 
     @property
@@ -108,8 +113,10 @@ Rules = Mapping[str, UserRules]
 
 
 def with_rules(rules: Rules, changed: Collection[Rule]) -> Rules:
-    """`rules`, of which each of `changed` replaces the one for the same user, resource and name. One that neither
-    allows nor denies is gone."""
+    """Return `rules` with each of `changed` replacing the rule for the same user, resource and name.
+
+    A rule that neither allows nor denies anything is removed.
+    """
     by_user: dict[str, dict[Key, Rule]] = {}
     lengths: dict[str, set[int]] = {}
     for rule in changed:
@@ -144,8 +151,10 @@ def all_rules(rules: Rules) -> list[Rule]:
 
 
 def rights(rules: Rules, user: str, resource: Resource, name: str) -> int:
-    """The operations that `user` may do, added up. How long it takes depends on the different lengths of prefixes, and
-    not on how many rules there are."""
+    """Return the bitmask of operations that `user` may perform.
+
+    The cost depends on the number of distinct prefix lengths, not on the number of rules.
+    """
     allowed = denied = 0
     for who in (user, EVERYONE):
         if (found := rules.get(who)) is not None:
@@ -157,7 +166,7 @@ def rights(rules: Rules, user: str, resource: Resource, name: str) -> int:
 
 
 def is_denied(rules: Rules, user: str, resource: Resource, name: str, operation: int) -> bool:
-    """Whether a rule says so. What no rule allows is not allowed either, and nobody has decided that."""
+    """Return whether a rule explicitly denies the operation, as opposed to no rule allowing it."""
     found = (rules[who] for who in (user, EVERYONE) if who in rules)
     return any(rule.deny & operation for one in found for rule in one.matching(resource, name))
 
@@ -171,7 +180,7 @@ def names(operations: int) -> list[str]:
 
 
 def rule_from_proto(rule: rules_pb2.AccessRule, field: str) -> Rule:
-    """Raises InvalidArgument for what is not known here. Names are not checked."""
+    """Convert a rule. Raises InvalidArgument for an unknown resource or operation. Names are not checked."""
     try:
         resource = Resource(rule.resource)
     except ValueError:

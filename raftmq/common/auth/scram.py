@@ -43,8 +43,10 @@ class ScramError(Exception):
 
 @frozen
 class Verifier:
-    """What a server keeps of a password, for one mechanism. A thief of it can try passwords at leisure and pose as the
-    server, so its ``repr`` shows no secret."""
+    """What a server stores of a password, for one mechanism.
+
+    Anyone who steals it can guess passwords offline and impersonate the server, so its ``repr`` shows no secret.
+    """
 
     mechanism: str
     salt: bytes = field(repr=False)
@@ -54,7 +56,7 @@ class Verifier:
 
 
 def make_verifier(mechanism: str, password: str, salt: bytes = b"", iterations: int = ITERATIONS) -> Verifier:
-    """Takes some milliseconds, by design. `salt`: empty for a random one."""
+    """Derive a verifier, which takes some milliseconds by design. An empty `salt` is replaced by a random one."""
     salt = salt or secrets.token_bytes(SALT_BYTES)
     client_key, server_key = _keys(mechanism, password, salt, iterations)
     return Verifier(mechanism, salt, iterations, _hash(mechanism, client_key), server_key)
@@ -107,7 +109,7 @@ class ClientExchange:
         return last + b",p=" + base64.b64encode(_xor(client_key, signature))
 
     def finish(self, signature: bytes) -> None:
-        """Raises ScramError if the server does not know the verifier: then it is not the server of this user."""
+        """Raise ScramError if the server does not know the verifier: then it is not the server of this user."""
         given = _decoded(_attributes(signature, "v")["v"])
         if not self._signature or not hmac.compare_digest(given, self._signature):
             raise ScramError("the server does not know this user's password: it is not the server that it seems to be")

@@ -1,4 +1,4 @@
-"""Session tokens: who signed in, until when, and a signature by which every node of the cluster believes it.
+"""Session tokens, which state who logged in and until when, with a signature that every node can verify.
 
     rmq1.BASE64URL(signature, kind, version, expiry, name)
 
@@ -22,18 +22,20 @@ PREFIX = "rmq1."
 BY_CERTIFICATE = "CERTIFICATE"
 """The mechanism of a login by ``assertions``, beside those of ``scram``."""
 LIFETIME_S = 12 * 3600
-"""The password's user is asked for it again after so long. Clients sign in anew before that, on their own."""
+"""The lifetime of a session, after which the password is needed again. Clients log in again automatically before
+then.
+"""
 PROVEN_S = 120
-"""For so long after its login a session shows that its user knows the password. Later somebody may have copied it."""
+"""For this long after login, a session proves that its holder knows the password. Later, it may have been copied."""
 COOKIE_LIFETIME_S = LIFETIME_S - PROVEN_S
-"""That of a session in a browser, which never shows it: machines are shared, and pages are left open."""
+"""The lifetime of a browser session, which never gives that proof: machines are shared, and pages are left open."""
 _SIGNATURE_BYTES = 32
 _HEAD = struct.Struct(">BQQ")
 """Kind, version and expiry."""
 
 
 class SessionKind(IntEnum):
-    """How the caller showed who it is. The numbers stand in tokens: never change or reuse a number."""
+    """How the caller authenticated. The numbers appear in tokens: never change or reuse one."""
 
     PASSWORD = 1
     CERTIFICATE = 2
@@ -56,8 +58,9 @@ class Session:
 
 class SessionSigner:
     def __init__(self, secret: bytes, cluster_id: str) -> None:
-        """`secret`: the cluster's. A cluster that was restored from a backup has the same secret, and an id of its
-        own."""
+        """Create a signer from the cluster's `secret`. A cluster restored from a backup has the same secret but a new
+        id.
+        """
         assert secret, "a signature without a secret proves nothing"
         self._key = hmac.digest(secret, b"session " + cluster_id.encode(), "sha256")
 

@@ -1,9 +1,9 @@
-"""JSON web tokens (RFC 7519) of issuers that the configuration names: who a caller is, as another system says.
+"""Verifies JSON Web Tokens (RFC 7519) from the issuers that the configuration names.
 
-A token counts if its signature fits a key of its issuer, if it is meant for this audience, and before its expiry, which
-it must have. Algorithms are fixed by the kind of the key, never by the token. Keys stand in a file (PEM, or a JSON web
-key set) or behind an https address. They are read again every few minutes, and sooner for a key that is not known yet;
-while that fails, the last good keys stay in use.
+A token is valid if it is signed by a key of its issuer, is meant for this audience, and has an expiry that has not
+passed. The key's type determines the algorithm; the token never does. Keys come from a file (PEM or a JSON Web Key Set)
+or an https URL. They are reloaded every few minutes, and sooner when a token names an unknown key. While reloading
+fails, the last good keys stay in use.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ FETCH_TIMEOUT_S = 10.0
 KEEP_S = 300.0
 """After so long, keys are read again when a token needs them."""
 RETRY_S = 10.0
-"""Between two attempts, whatever tokens say: a stranger must not make a node ask the issuer all the time."""
+"""The minimum time between two reloads, so that an unauthenticated client cannot make a node flood the issuer."""
 CLOCK_SKEW_S = 60
 """An issuer's clock may differ by so much."""
 TOKEN_BYTES_MAX = 8 * 1024
@@ -46,7 +46,7 @@ _log = structlog.get_logger(__name__)
 
 @frozen
 class Issuer:
-    """Whose tokens count, and for whom they have to be meant."""
+    """A trusted token issuer, and the audience that its tokens must name."""
 
     issuer: str
     """The claim ``iss``, character by character."""
@@ -95,8 +95,10 @@ class TokenVerifier:
         self._clock = clock
 
     async def verify(self, token: str) -> Identity:
-        """Raises Unauthenticated, whose text says what is wrong with the token, and Unavailable if the issuer's keys
-        have never been read."""
+        """Verify a token and return its identity.
+
+        Raises Unauthenticated with the reason, or Unavailable if the issuer's keys have never been loaded.
+        """
         import jwt  # slow to import, and needed only where issuers are configured
 
         if len(token) > TOKEN_BYTES_MAX:
@@ -159,8 +161,10 @@ def _checked(token: str, issuer: Issuer, keys: Iterable[_Key]) -> Identity:
 def claims_of(
     token: str | bytes, key: Any, algorithms: Sequence[str], audience: str, needed: Sequence[str], **expected: str
 ) -> dict[str, Any]:
-    """What a token says that `key` has signed for `audience`, and that holds now. `needed`: claims that it must have;
-    `expected`: values of some. Raises PyJWTError."""
+    """Verify that `key` signed a token for `audience` and that it is valid now, and return its claims.
+
+    `needed` lists the required claims, and `expected` gives required values. Raises PyJWTError.
+    """
     import jwt
 
     _teach_new_names()
@@ -202,7 +206,7 @@ def _fetch(address: str) -> bytes:
     import urllib.request
 
     class NoRedirect(urllib.request.HTTPRedirectHandler):
-        """An address that sends on to another is refused: the configuration names who is trusted."""
+        """Rejects redirects, because only the URL in the configuration is trusted."""
 
         def redirect_request(self, *_: Any, **__: Any) -> None:
             return None

@@ -1,4 +1,4 @@
-"""What nodes answer about their cluster, joined to one description and judged: for the client, and for the nodes.
+"""Merges the nodes' descriptions of their cluster and assesses its health. Clients and nodes both use this package.
 
-No node knows the state of the whole cluster, so each is asked. Nothing here does IO.
+No node knows the state of the whole cluster, so each one is queried. Nothing here does I/O.
 """

@@ -1,4 +1,4 @@
-"""Converts what nodes answer about the cluster to the value objects of types.py."""
+"""Converts the nodes' protobuf descriptions of the cluster to the value objects of types.py."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Says how far a cluster has come from open to closed, and what is next. This module does no IO.
+"""Reports the progress of a migration to TLS and ACLs, and the next step. This module does no I/O.
 
-    open ──> every node accepts TLS and plain text ──> every node accepts TLS alone, and enforces permissions
+    open ──> every node accepts TLS and plain text ──> every node accepts only TLS, and enforces permissions
 
-A cluster may also stay without permissions. Then this says what they would refuse.
+A cluster may also stay without permissions. The report then says what they would deny.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Progress:
     back: str = ""
     """What to do in place of `next`, on the way back to an open cluster."""
     commands: tuple[str, ...] = ()
-    """That do what `next` says."""
+    """The commands that carry out `next`."""
 
     def __str__(self) -> str:
         back = f". On the way back: {self.back}" if self.back else ""
@@ -33,7 +33,7 @@ class Progress:
 
 
 def progress(views: Mapping[int, NodeView]) -> Progress | None:
-    """None: all nodes that answered are in the same state, and it is one in which a cluster can stay."""
+    """Describe the migration, or return None if all responding nodes are in the same stable state."""
     both = {node for node, view in views.items() if view.accepts_both}
     plain = {node for node, view in views.items() if view.certificate_expires is None} - both
     secured = views.keys() - both - plain
@@ -72,7 +72,7 @@ def _prepared(views: Mapping[int, NodeView]) -> Progress:
 
 
 def before_permissions(views: Mapping[int, NodeView]) -> Iterator[str]:
-    """What clients need that would be refused otherwise. The last of it may be done by `commands`."""
+    """Yield what clients still need so that they are not rejected. `commands` may take care of the last item."""
     plain = {host for view in views.values() for host in view.plain_text_clients}
     if plain:
         yield f"certificates for the clients that spoke plain text within the last hour, from {_named(plain)}"
@@ -83,7 +83,7 @@ def before_permissions(views: Mapping[int, NodeView]) -> Iterator[str]:
 
 
 def missing_rules(views: Mapping[int, NodeView]) -> list[MissingRule]:
-    """Those of all nodes, one for each user and name."""
+    """Merge the missing ACL rules of all nodes into one per user and name."""
     found: dict[tuple[str, str, str], dict[str, None]] = {}
     for rule in (rule for view in views.values() for rule in view.missing_rules):
         found.setdefault((rule.user, rule.resource, rule.name), {}).update(dict.fromkeys(rule.allow))

@@ -1,4 +1,4 @@
-"""Judges the health of a cluster by what its nodes answered. This module does no IO."""
+"""Assesses the health of a cluster from its nodes' responses. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Health:
 
 @frozen
 class Finding:
-    """One of the reasons, and what it is about."""
+    """One health problem, and the node or topic that it concerns."""
 
     text: str
     node: int = 0
@@ -62,7 +62,7 @@ class Finding:
 
 @frozen
 class Snapshot:
-    """What the nodes of a cluster answered at one moment.
+    """The state that a cluster's nodes reported at one moment.
 
     ``cluster``: the state that the answers of all nodes give together. ``replicas``: the replicas of each node, as that
     node describes them; None for a node that did not answer. ``survey``: the answer of each node; None: the nodes were
@@ -85,7 +85,7 @@ class Snapshot:
 
     @property
     def away(self) -> list[int]:
-        """The silent nodes that no other node hears either."""
+        """The nodes that are down: they did not respond, and no other node hears from them."""
         heard = frozenset[int]() if self.survey is None else self.survey.heard
         return sorted(self.silent.keys() - heard)
 
@@ -314,7 +314,7 @@ def openness(snapshot: Snapshot) -> list[str]:
     which = "" if len(lax) == len(cluster.nodes) else f" at {name_nodes(lax)}"
     line = f"no permissions{which}: whoever has a certificate may read and change everything"
     if len(lax) < len(views):
-        return [line]  # a move is under way: ``encryption.progress`` says what is next
+        return [line]  # a migration is in progress: ``encryption.progress`` gives the next step
     if not (todo := "; ".join(before_permissions(views))):
         return [f"{line}. With 'permissions', no client seen of late would be refused"]
     return [with_commands(f"{line}. Before you add 'permissions': {todo}", commands(missing_rules(views)))]

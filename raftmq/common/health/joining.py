@@ -1,4 +1,4 @@
-"""What the nodes of a cluster answered, joined to one description. This module does no IO."""
+"""Merges the responses of a cluster's nodes into one description. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Survey:
     replicas: Mapping[int, tuple[ReplicaDescription, ...] | None] = field(default_factory=dict)
     """Each node's description of its own replicas; None for a node that gave none."""
     hanging: frozenset[int] = frozenset()
-    """Silent nodes whose port accepts connections: their process is there, and answers nothing."""
+    """Silent nodes whose port accepts connections: the process is running but does not respond."""
 
     @property
     def cluster(self) -> ClusterDescription:

@@ -1,4 +1,4 @@
-"""Value objects that describe a cluster: its nodes, topics, partitions and replicas. None is a protobuf message."""
+"""Value objects that describe a cluster: its nodes, topics, partitions and replicas. They are not protobuf messages."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class VersionHold:
     version: int
     """The newer version."""
     rises_in_ms: int | None
-    """Milliseconds until the cluster version rises by itself; None: it does not, because of the nodes below."""
+    """Milliseconds until the cluster version rises automatically, or None if the nodes below prevent that."""
     held_by: tuple[int, ...] = ()
     """Nodes whose configuration leaves the decision to an operator (``raise_version``)."""
     away: tuple[int, ...] = ()
@@ -89,8 +89,9 @@ class VersionHold:
 
 @frozen
 class ClusterVersion:
-    """The version of the formats in which nodes write data for each other. It rises by itself some time after all nodes
-    support a newer one."""
+    """The version of the formats in which nodes write data for each other. It rises automatically some time after all
+    nodes support a newer one.
+    """
 
     version: int
     newest: int
@@ -115,7 +116,7 @@ class PlannedMove:
 
 @frozen
 class NodeShare:
-    """What a node has of all partitions now, and after an operation."""
+    """The replicas, leaderships and bytes that a node holds now, and after an operation."""
 
     node_id: int
     replicas: int
@@ -137,7 +138,7 @@ class OperationPlan:
 
 @frozen
 class OperationDescription:
-    """A change of the nodes or replicas of the cluster, which takes time."""
+    """A long-running change to the cluster's nodes or replicas."""
 
     operation_id: int
     """0: the operation was only checked, not begun."""
@@ -181,7 +182,7 @@ class NodeLink:
 
 @frozen
 class Restraint:
-    """A cause that stops the producers of a topic, or soon may."""
+    """A throttle: a condition that holds back the producers of a topic, or soon may."""
 
     topic: str
     partitions: tuple[int, ...]
@@ -194,7 +195,7 @@ class Restraint:
 
 @frozen
 class MissingRule:
-    """What a user does, and could not do with permissions, as no rule allows it."""
+    """An ACL rule that a user would need for its current activity if permissions were enforced."""
 
     user: str
     resource: str
@@ -206,7 +207,7 @@ class MissingRule:
 
 @frozen
 class NodeView:
-    """What only the node itself can report."""
+    """The state that only the node itself can report."""
 
     node_id: int
     software_version: str
@@ -218,7 +219,7 @@ class NodeView:
     unready: tuple[str, ...] = ()
     """What keeps the node from serving clients well, as its /readyz reports it."""
     restraints: tuple[Restraint, ...] = ()
-    """Restraints in partitions that the node leads."""
+    """The throttles in partitions that the node leads."""
     open: bool = False
     """Every client that reaches the node's client port may read and change everything. False also where the node is too
     old to report it."""
@@ -235,7 +236,7 @@ class NodeView:
     missing_rules: tuple[MissingRule, ...] = ()
     """While the node uses TLS and enforces no permissions: what they would have refused within the last day."""
     nameless_clients: tuple[str, ...] = ()
-    """Then: hosts whose clients have called within the last hour and are no users."""
+    """In the same state: the hosts of clients that made requests without a user name within the last hour."""
     slow_sync_ms: int = 0
     """How long a sync of the node's disk takes, while the disk is slow; 0: it keeps up."""
     time_ms: int = 0

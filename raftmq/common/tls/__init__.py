@@ -1,14 +1,15 @@
-"""Encryption, and who is at the other end: certificates of nodes and clients, on disk and in connections.
+"""TLS for nodes and clients: issuing, loading and checking certificates.
 
-authority     makes certificates: a private authority (CA) for one cluster, and what it signs
-pem           files with certificates and keys, unread
-certificates  reads certificates and keys, and says what is wrong with them
-node          a node's certificates in use: its listeners, its connections to others, new files without a restart
-client        the same for whoever connects to a cluster
-diagnosis     what a port accepts, and why a connection fails: gRPC often does not know, or does not say
+authority     a private certificate authority (CA) for one cluster, and the certificates that it issues
+pem           reads PEM files without parsing them
+certificates  parses certificates and keys, and explains what is wrong with them
+node          a node's TLS for listeners and outbound connections, reloaded without a restart
+client        a client's TLS credentials
+diagnosis     probes what a port accepts and why a connection fails, which gRPC often does not report
 
-Nodes know each other by a DNS name in the certificate, ``node-ID.CLUSTER.raftmq.internal``, which no resolver has to
-know: gRPC compares it when it dials, and the peer listener when it is called. It does not change when a node moves.
+Nodes identify each other by a DNS name in the certificate, ``node-ID.CLUSTER.raftmq.internal``, which does not have to
+resolve. It is compared when a node connects and when the peer listener accepts a connection. It does not change when a
+node moves.
 """
 
 from __future__ import annotations
@@ -27,17 +28,19 @@ def node_name(node: int, cluster: str) -> str:
 
 
 def any_node_name(cluster: str) -> str:
-    """A name that the certificate of each node has, for questions to an address whose node is not known yet."""
+    """Return the name that every node's certificate has, for connections to an address whose node is not known yet."""
     return f"node.{cluster}.{DOMAIN}".lower()
 
 
 @frozen
 class Tls:
-    """Files of a client, in PEM form. They are read again for new connections, so that certificates can be renewed
-    while programs run.
+    """The TLS files of a client, in PEM format.
 
-    ca: authorities that may have signed the nodes' certificates; None: those that this system trusts.
-    certificate, key: who this client is, for clusters that ask for it. Both may stand in one file.
+    They are reread for new connections, so certificates can be renewed while a program runs.
+
+    - `ca`: the certificate authorities that may have signed the nodes' certificates. None uses the system's trust
+      store.
+    - `certificate` and `key`: the client's identity, for clusters that require one. Both may be in the same file.
     """
 
     ca: str | os.PathLike[str] | None = None
@@ -48,6 +51,6 @@ class Tls:
 @frozen
 class NodeFiles:
     roots: Path
-    """Authorities whose certificates nodes and clients may show."""
+    """The certificate authorities that are trusted for nodes and clients."""
     certificate: Path
     key: Path

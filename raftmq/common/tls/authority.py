@@ -1,6 +1,6 @@
-"""Makes certificates: a private authority (CA) for one cluster, and what it signs.
+"""A private certificate authority (CA) for one cluster, and the certificates that it issues.
 
-Public authorities do not issue what nodes need: certificates that may both listen and dial.
+Public authorities do not issue what nodes need: certificates for both server and client authentication.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftmq.common.tls.pem import CertificateError, Pems, blocks, read
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 365
 CLOCK_SKEW = dt.timedelta(hours=1)
-"""A certificate is valid from so long before it was made: clocks of other machines may be behind."""
+"""Certificates are backdated by this much, because the clocks of other machines may be behind."""
 
 _PEM = serialization.Encoding.PEM
 

@@ -1,4 +1,4 @@
-"""Reads certificates and keys, and says what is wrong with them in words for whoever can mend it."""
+"""Parses certificates and keys, and explains their problems in terms that help an operator fix them."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Certificate:
     can_dial: bool
 
     def problem(self, now: dt.datetime | None = None) -> str:
-        """Why it is refused everywhere, whatever it is used for; empty: it is not."""
+        """Return why the certificate is invalid for any use at this time, or "" if it is valid."""
         now = now or dt.datetime.now(dt.UTC)
         if now > self.not_after:
             return f"it expired on {self.not_after:%Y-%m-%d %H:%M} UTC"

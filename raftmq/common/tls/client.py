@@ -1,4 +1,4 @@
-"""What a client needs to connect to a cluster with TLS: whom it trusts, and who it is."""
+"""A client's TLS credentials: the authorities that it trusts, and its own certificate."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Options = Sequence[tuple[str, int]]
 
 
 def read_tls(tls: Tls) -> Pems:
-    """Raises CertificateError, whose text names the file."""
+    """Read and check a client's TLS files. Raises CertificateError, whose text names the file."""
     roots = b"" if tls.ca is None else read(Path(tls.ca))
     if tls.ca is not None:
         parse_all(roots, Path(tls.ca))
@@ -48,17 +48,17 @@ def read_bundle(file: Path) -> Pems:
 
 
 def open_channel(address: str, tls: str | os.PathLike[str] | Tls | None, options: Options) -> grpc.aio.Channel:
-    """For programs that speak by the generated stubs. `tls`: as for ``raftmq.connect``. Raises CertificateError."""
+    """Open a channel for the generated gRPC stubs. `tls` is as for ``raftmq.connect``. Raises CertificateError."""
     if tls is None:
         return grpc.aio.insecure_channel(address, options=options)
     return Credentials(tls).dial(address, options)
 
 
 class Credentials:
-    """What a client shows and trusts, from files that may be replaced while it runs."""
+    """A client's certificate and trusted authorities, from files that may be replaced while it runs."""
 
     def __init__(self, tls: str | os.PathLike[str] | Tls) -> None:
-        """`tls`: files, or one that has everything. Raises CertificateError."""
+        """Load `tls`, which names separate files or one bundle. Raises CertificateError."""
         self._tls = tls
         self.pems = self._read()
 
@@ -66,7 +66,7 @@ class Credentials:
         return read_tls(self._tls) if isinstance(self._tls, Tls) else read_bundle(Path(self._tls))
 
     def refresh(self) -> bool:
-        """Read the files again; whether something new is in them. What cannot be used leaves everything as it was."""
+        """Reread the files and return whether they changed. Unusable files leave the credentials as they were."""
         try:
             pems = self._read()
         except CertificateError:

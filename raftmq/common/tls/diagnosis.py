@@ -1,10 +1,10 @@
-"""What does a port accept, and why does a connection of a gRPC client to it fail?
+"""Probes what a port accepts, and why a gRPC client's connection to it fails.
 
-A gRPC server answers the first message of a TLS handshake in any case: with one of its own, or, in plain text, with the
-SETTINGS of HTTP/2. It answers the greeting of HTTP/2 only where it accepts plain text, and else closes without a byte.
-So it does, too, where it does not accept a client's certificate. All other reasons can be told from that one by
-Python's ``ssl``, which tells more than gRPC does. The other ports of a node are known by what they do not speak: with
-TLS, gRPC agrees on ``h2`` in the handshake, and they on nothing.
+A gRPC server always responds to a TLS ClientHello: with a handshake message or, if it uses plain text, with an HTTP/2
+SETTINGS frame. It responds to the HTTP/2 preface only if it accepts plain text, and otherwise closes the connection
+without sending a byte. It does the same when it rejects a client's certificate. Python's ``ssl`` reports more detail
+than gRPC, and distinguishes all other causes from that one. A node's other ports are recognized by ALPN: the gRPC port
+negotiates ``h2``, and they negotiate nothing.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ TLS_ANSWERS = (b"\x16", b"\x15")
 _SETTINGS = b"\x04"
 """The fourth byte of what gRPC answers to the greeting."""
 _OF_KAFKA = struct.pack(">ihhih", 10, 18, 0, 0, -1)
-"""ApiVersions, which ports for Kafka's clients answer to anybody. They close at once for whatever is no request."""
+"""An ApiVersions request, which Kafka listeners answer for anyone. They close at once on anything but a request."""
 
 WRONG_PORT = "something else than gRPC answers there: raftmq's clients take a node's `client_port`"
 
@@ -49,9 +49,11 @@ def client_hello() -> bytes:
 
 
 def obstacle(host: str, port: int, pems: Pems | None, name: str = "") -> str:
-    """What keeps a client with `pems` (None: one without TLS) from the node at an address, as far as TLS is concerned;
-    empty: nothing, or something else. `name`: what the certificate has to stand for, if not the host. Blocks for some
-    seconds at most: to be called in a thread."""
+    """Return the TLS problem that keeps a client from connecting to a node, or "" if TLS is not the problem.
+
+    `pems` is None for a client without TLS. `name` is the name that the certificate must have, if not the host. This
+    blocks for up to a few seconds, so call it in a thread.
+    """
     try:
         if pems is None:
             return _of_plain_text(host, port)
@@ -121,7 +123,7 @@ def _of_tls(host: str, port: int, pems: Pems, name: str) -> str:
 
 @frozen
 class Accepted:
-    """Nothing: there is no answer, and nothing is known."""
+    """The transports that a port accepts. Both are False if it did not respond."""
 
     tls: bool = False
     plain_text: bool = False
@@ -150,7 +152,7 @@ async def needs_plain_text(address: str) -> bool:
 
 
 async def _first_byte(address: str, question: bytes) -> bytes:
-    """Empty: the connection was closed without an answer."""
+    """Return the first byte of the response, or b"" if the connection was closed without one."""
     host, _, port = address.rpartition(":")
     reader, writer = await asyncio.open_connection(host.strip("[]"), int(port))
     try:

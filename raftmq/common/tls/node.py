@@ -1,7 +1,7 @@
-"""A node's certificates in use: at its listeners, in its connections to others, and new ones without a restart.
+"""A node's TLS for its listeners and outbound connections, with certificates that reload without a restart.
 
-The files are read again every few seconds. What is whole and fits together is used from the next connection on; what
-is not is logged, and the certificate before it stays in use. Connections that are open stay open.
+The files are reread every few seconds. If they are complete and consistent, they are used from the next connection on.
+Otherwise the problem is logged and the previous certificate stays in use. Open connections stay open.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _LABEL_MAX = 63
 
 Options = Sequence[tuple[str, int]]
 Names = tuple[str, ...] | None
-"""What the certificate at the other end of a connection stands for, in small letters; None in plain text."""
+"""The lowercase names in the peer's certificate, or None for a plain-text connection."""
 if TYPE_CHECKING:
     from raftmq.common.tls.certificates import Certificate
 
@@ -69,7 +69,7 @@ class _BetweenNodes:
 
 
 def _between_nodes(pems: Pems, files: NodeFiles) -> _BetweenNodes:
-    """Made when `files` have been checked, as ``ssl`` reads them by itself. Raises CertificateError."""
+    """Build the contexts. Check `files` first, because ``ssl`` reads them directly. Raises CertificateError."""
     made = _BetweenNodes(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     made.answering.num_tickets = 0
     for context in (made.answering, made.dialling):
@@ -95,7 +95,7 @@ def read_files(files: NodeFiles) -> tuple[Pems, Certificate]:
 
 
 class PlainText:
-    """In place of `NodeTls` where a cluster has no certificates: nothing is encrypted, and callers are believed."""
+    """Replaces `NodeTls` in a cluster without certificates. Nothing is encrypted, and callers are trusted."""
 
     accepts_both = False
 
@@ -134,7 +134,7 @@ class PlainText:
 
 
 class NodeTls:
-    """The certificates of a node that runs. Lives on one event loop; gRPC's threads only ask for what is in memory."""
+    """The certificates of a running node. It runs on one event loop; gRPC's threads only read what is in memory."""
 
     def __init__(
         self,
@@ -145,9 +145,12 @@ class NodeTls:
         accepts_both: bool = False,
         knows_by_certificate: bool = True,
     ) -> None:
-        """`accepts_both`: plain text beside TLS, while the cluster moves from one to the other.
-        `knows_by_certificate`: clients without a certificate are strangers, as they cannot sign in and are asked for
-        one. Raises CertificateError."""
+        """Load the node's certificates. Raises CertificateError.
+
+        `accepts_both` allows plain text next to TLS, while the cluster migrates from one to the other.
+        `knows_by_certificate` means that clients must present a certificate, because they have no other way to
+        authenticate.
+        """
         self.accepts_both = accepts_both
         self._knows_by_certificate = knows_by_certificate
         self._files = files
@@ -178,7 +181,7 @@ class NodeTls:
     # -- listening ---------------------------------------------------------------------------------------------------
 
     def listening(self, *, client_certificates: bool) -> grpc.ServerCredentials:
-        """For a gRPC port. `client_certificates`: whoever connects has to show one of an authority in `roots`."""
+        """Return the credentials of a gRPC listener. `client_certificates` requires a certificate signed by `roots`."""
         given = self.version
 
         def newest() -> _Configuration | None:
@@ -195,8 +198,11 @@ class NodeTls:
         )
 
     def context(self, *, for_strangers: bool = False) -> ssl.SSLContext:
-        """For a port that asyncio serves, with what is in use now. `for_strangers`: the port has something for clients
-        without a certificate, too, as health checks are; it has to look who is there before anything else."""
+        """Return a context with the current certificates for a listener that asyncio serves.
+
+        `for_strangers` also admits clients without a certificate, for example for health checks. The listener must then
+        check the caller's identity before it does anything else.
+        """
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         is_asked = self._knows_by_certificate and not for_strangers
@@ -212,11 +218,13 @@ class NodeTls:
         return await asyncio.open_connection(host, port, ssl=context, server_hostname=self.name)
 
     def answering(self) -> ssl.SSLContext | None:
-        """For the next connection to the port for nodes."""
+        """Return the context for the next connection to the peer listener."""
         return self._between_nodes.answering
 
     def caller_problem(self, names: Names, node: int | None = None) -> str:
-        """Why the caller at the port for nodes is not `node`, as it says, or is none at all; empty: it is."""
+        """Return why a caller of the peer listener is not the `node` it claims, or no node at all. "" means that it
+        is.
+        """
         if (names is None and self.accepts_both) or self._is_node(names, node):
             return ""
         says = "this port is for nodes" if node is None else f"it says that it is node {node}"
@@ -247,7 +255,7 @@ class NodeTls:
         return {"ssl": self._between_nodes.dialling, "server_hostname": name if is_for_dns else ""}
 
     def answerer_problem(self, names: Names, node: int | None) -> str:
-        """Why the one who answered a dial is not `node`, or none at all; empty: it is."""
+        """Return why the server of an outbound connection is not `node`, or no node at all. "" means that it is."""
         if self._is_node(names, node):
             return ""
         return f"{self._name_of(node)} was dialled, and the certificate there stands for {_listed(names)}"
@@ -270,7 +278,7 @@ class NodeTls:
             if await asyncio.to_thread(self.refresh):  # reading takes as long as the disk takes
                 try:
                     await changed()
-                except OSError as error:  # the files have changed once more: the next look finds them
+                except OSError as error:  # the files changed again, and the next poll will pick them up
                     self._report(error)
 
     def refresh(self) -> bool:
@@ -284,7 +292,7 @@ class NodeTls:
             self._report(error)
             return False
         self._pems, self.certificate, self._last_problem = pems, certificate, ""
-        self.version += 1  # last: whoever sees it finds the new files in memory
+        self.version += 1  # last, so that a thread that sees it finds the new files in memory
         _log.info("new certificates in use", until=certificate.not_after.isoformat(timespec="seconds"))
         return True
 

@@ -1,5 +1,7 @@
-"""Certificates and keys as files have them: PEM. Reading them takes a library that is slow to import, and stands in
-``certificates``: nodes and clients without TLS do not need it."""
+"""Reads PEM files without parsing them.
+
+Parsing needs a library that is slow to import, so it is in ``certificates``, which is not loaded without TLS.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ class CertificateError(Exception):
 
 @frozen
 class Pems:
-    """What one end of a connection needs, as PEM."""
+    """The PEM data that one end of a TLS connection needs."""
 
     roots: bytes
     """Authorities whose certificates are accepted; empty: those that the system trusts."""
@@ -30,7 +32,7 @@ class Pems:
 
 
 def read(path: Path) -> bytes:
-    """Raises CertificateError."""
+    """Read a PEM file. Raises CertificateError if it is unreadable or too large."""
     try:
         with path.open("rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)

@@ -1,1 +1,1 @@
-"""Consumer groups, pure: who reads which partition, and how far each group has come. See README.md."""
+"""The deterministic state of consumer groups: members, partition assignments and committed offsets. See README.md."""

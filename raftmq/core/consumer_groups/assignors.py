@@ -1,7 +1,7 @@
-"""Who is to read what: pure functions from members, topics and what was before to the next assignment.
+"""Partition assignors: pure functions from members, topics and the previous assignment to the next one.
 
-Whatever the assignor: every partition that somebody reads is assigned, only to members that read its topic, and no
-member has two partitions more than another one that could have one of them.
+Every assignor assigns each partition of a subscribed topic, and only to a member that subscribes to that topic. No
+member gets two or more partitions more than another member that could take one of them.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from raftmq.core.consumer_groups.types import Assignor, Member, TopicMetadata, T
 Assignment = dict[TopicPartition, str]
 """The member id for each partition; one that nobody reads is left out."""
 _Place = tuple[tuple[str, ...], str]
-"""Members that read the same topics, and a rack: those of them that are in it."""
+"""The members of one rack among those with the same subscriptions, as (subscribers, rack)."""
 _Near = defaultdict[_Place, defaultdict[frozenset[str], list[TopicPartition]]]
-"""What each place has that is near it, by the racks that it is near."""
+"""The rack-local partitions that each place holds, grouped by the racks of their replicas."""
 
 
 def assign(
     assignor: Assignor, members: Sequence[Member], topics: Iterable[TopicMetadata], before: Mapping[TopicPartition, str]
 ) -> Assignment:
-    """The assignment for `members`. `before`: the last one; members that are gone may be in it."""
+    """Compute the assignment for `members`. `before` is the previous one, and may include members that have left."""
     assignment = _Assignment(members, topics)
     if assignor is Assignor.UNIFORM:
         assignment.fill()
@@ -40,7 +40,7 @@ def assign(
 
 
 class _Assignment:
-    """An assignment in the making. Orders are fixed: by topic id, partition and member id."""
+    """An assignment under construction. It iterates in a fixed order: by topic id, partition and member id."""
 
     def __init__(self, members: Sequence[Member], topics: Iterable[TopicMetadata]) -> None:
         self.assigned: Assignment = {}
@@ -62,10 +62,10 @@ class _Assignment:
         return member is not None and bool(member.rack) and member.rack in self._racks.get(key, frozenset())
 
     def keep(self, before: Mapping[TopicPartition, str]) -> None:
-        """Leave with each member what it had, as far as it may have it, and as much as it may have.
+        """Let each member keep its previous partitions, as far as its subscriptions and its share allow.
 
-        At first nobody keeps more than the lesser share. Then those that have more keep one more, as long as there are
-        greater shares.
+        First each member keeps at most the smaller share. Then those that had more keep one more, while larger shares
+        remain.
         """
         extra: list[tuple[TopicPartition, str]] = []
         above: dict[tuple[str, ...], int] = {}
@@ -89,12 +89,12 @@ class _Assignment:
                 above[readers] += 1
 
     def fill_near(self) -> None:
-        """As much of what is left as possible to members near it, without taking anything near from them.
+        """Assign as many of the remaining partitions as possible to rack-local members, without losing locality.
 
-        Where those are full, one of them may have something that another one is near too, which makes room: paths that
-        augment a matching (Berge), over racks instead of members, because members of one rack are near the same. Where
-        all members read the same topics that is the most that can be near, unless those who keep the greater shares
-        stand in the way.
+        If those members are full, one of them may pass a partition to another member that is also local to it. This is
+        a search for augmenting paths in a matching (Berge). It runs over racks instead of members, because all members
+        of a rack are local to the same partitions. If all members have the same subscriptions, the result has maximal
+        locality, unless the members that keep the larger shares prevent it.
         """
         held: _Near = defaultdict(lambda: defaultdict(list))
         for key, owner in self.assigned.items():
@@ -105,7 +105,11 @@ class _Assignment:
             self._give_near(key, held, exhausted)
 
     def _give_near(self, key: TopicPartition, held: _Near, exhausted: set[_Place]) -> None:
-        """`exhausted`: from where no path leads to room; none will later, because no path leads there any more."""
+        """Assign one partition along an augmenting path.
+
+        `exhausted` holds the places from which no path leads to spare capacity. That is final, because no later path
+        passes through them.
+        """
         readers = self._readers[key]
         came: dict[str, tuple[str, frozenset[str]] | None] = {
             rack: None for rack in sorted(self._racks[key]) if (readers, rack) not in exhausted
@@ -133,7 +137,7 @@ class _Assignment:
         held[readers, rack][self._racks[key]].append(key)
 
     def _with_room(self, readers: tuple[str, ...], rack: str) -> str | None:
-        """Of the members in a rack the one with the least, if it may have more."""
+        """Return the least loaded member in a rack, if it may take another partition."""
         least, greater = self._most[readers]
         if (readers, rack) not in self._places:
             self._places[readers, rack] = [reader for reader in readers if self._members[reader].rack == rack]
@@ -145,7 +149,9 @@ class _Assignment:
         return best
 
     def fill(self) -> None:
-        """What is left, each to the reader with the least; what few can read first."""
+        """Give each remaining partition to its least loaded subscriber, starting with those that have few
+        subscribers.
+        """
         heaps: dict[tuple[str, ...], list[tuple[int, str]]] = {}
         for key, readers in sorted(self._readers.items(), key=lambda item: (len(item[1]), item[0])):
             if key in self.assigned:
@@ -162,8 +168,11 @@ class _Assignment:
             heappush(heap, (self._load[member_id], member_id))
 
     def level(self) -> None:
-        """Move single partitions from members that have two more than another reader. Ends: each move takes from the
-        sum of the squares. Where all members read the same topics there is nothing to do."""
+        """Move partitions one by one from members that have at least two more than another subscriber.
+
+        This terminates because each move lowers the sum of the squared loads. If all members have the same
+        subscriptions, there is nothing to do.
+        """
         has_moved = len(set(self._readers.values())) > 1
         least_of: dict[tuple[str, ...], str] = {}  # until the next move
         while has_moved:
@@ -185,8 +194,10 @@ class _Assignment:
 
 
 def _quotas(readers_of: Iterable[tuple[str, ...]]) -> dict[tuple[str, ...], tuple[int, int]]:
-    """For each set of readers: the lesser share, and how many members get one more, if they shared what they all read
-    by themselves. Where sets differ and overlap it is a first guess, which ``level`` corrects."""
+    """Return, for each set of subscribers, the smaller share and how many members get one more.
+
+    This assumes that each set shares its partitions alone. If sets overlap, it is an estimate that ``level`` corrects.
+    """
     counts = Counter(readers_of)
     total = sum(counts.values())
     everybody = {reader for readers in counts for reader in readers}

@@ -1,7 +1,8 @@
-"""Commands of consumer groups: bodies of COMMAND entries. Frozen per version; a new command needs a new version.
+"""The commands of consumer groups, which are the bodies of COMMAND entries.
 
-One entry holds what came in one pass of the leader's loop. Each change is a request: what becomes of it is decided when
-it is applied, by every replica alike.
+The format of each version must never change, so a new command needs a new version. One entry holds the changes that
+arrived in one pass of the leader's event loop. The outcome of each is decided when it is applied, identically on every
+replica.
 """
 
 from __future__ import annotations
@@ -17,25 +18,25 @@ from raftmq.core.records.state import PoisonEntry, parse_strictly
 from raftmq.internal.v1 import groups_pb2, storage_pb2
 
 VERSION = 1
-"""Of everything but what stands at the next one."""
+"""The version of all commands that need none of the versions below."""
 RESTING_VERSION = 2
-"""Of commands with a group that rests, or is forgotten."""
+"""Commands that mark a group as empty or expire it."""
 CLASSIC_VERSION = 3
-"""Of commands about members that speak Kafka's protocol."""
+"""Commands about members that use Kafka's protocol."""
 REWIND_VERSION = 4
-"""Of commands with a commit that may go back."""
+"""Commands with a commit that may move an offset backwards."""
 UNREAD_VERSION = 5
-"""Of commands that delete offsets beside members."""
+"""Commands that delete offsets while the group has members."""
 TRANSACTION_VERSION = 6
-"""Of commands with a commit in a transaction, or with the end of one."""
+"""Commands that commit offsets in a transaction, or end a transaction."""
 NUMBERED_VERSION = 7
-"""Of commands with an end that has a number."""
+"""Commands that end a transaction with a numbered marker."""
 _VERSIONS = range(VERSION, NUMBERED_VERSION + 1)
 
 
 @frozen
 class Join:
-    """Also of one that is a member already, with other topics or settings. `assignor` None: the group's own."""
+    """Adds a member, or updates the topics or settings of an existing one. `assignor` None keeps the group's."""
 
     member: Member
     assignor: Assignor | None
@@ -49,7 +50,7 @@ class Leave:
 
 @frozen
 class Expire:
-    """The member was not heard, or did not give up what it had to."""
+    """Removes a member that missed its heartbeats or did not give up revoked partitions."""
 
     member_id: str
     reason: str
@@ -57,7 +58,7 @@ class Expire:
 
 @frozen
 class ConfirmRevocation:
-    """The member, which has heard of `member_epoch`, reads `partitions` no more."""
+    """Confirms that a member, which has seen `member_epoch`, has stopped reading `partitions`."""
 
     member_id: str
     member_epoch: int
@@ -66,35 +67,37 @@ class ConfirmRevocation:
 
 @frozen
 class Commit:
-    """`member_id` empty: of a consumer outside of the membership."""
+    """Commits offsets. `member_id` is empty for a consumer that is not a member of the group."""
 
     member_id: str
     epoch: int
     offsets: tuple[tuple[TopicPartition, Position], ...]
     rewind: bool = False
-    """Also what is below the committed offset."""
+    """Whether offsets below the committed ones are accepted."""
     producer_id: ProducerId = ProducerId(0)
-    """It counts once this producer's transaction is committed; 0: at once."""
+    """The offsets take effect when this producer's transaction commits. 0 means immediately."""
     producer_epoch: int = 0
 
 
 @frozen
 class EndTransaction:
-    """What the group has committed in this producer's transaction counts, or is forgotten."""
+    """Applies or discards the offsets that the group committed in a producer's transaction."""
 
     producer_id: ProducerId
     producer_epoch: int
-    """Of the producer from here on."""
+    """The producer's epoch from this point on."""
     commit: bool
     is_new_epoch: bool = False
-    """The transaction was of an earlier epoch: one that is open in this one is the next, and is not meant."""
+    """Whether the transaction had an earlier epoch. If so, one that is open in this epoch is its successor and stays
+    open.
+    """
     number: int = 0
-    """Tells them apart where the epoch stays: see ``transactions.transaction.End``."""
+    """Distinguishes transactions that keep their epoch: see ``transactions.transaction.End``."""
 
 
 @frozen
 class TopicsChanged:
-    """The topics that members read are these now; those in `deleted` exist no more."""
+    """Updates the metadata of the subscribed topics. The topics in `deleted` no longer exist."""
 
     facts: tuple[TopicMetadata, ...]
     deleted: tuple[int, ...]
@@ -107,7 +110,10 @@ class SetOffsets:
 
 @frozen
 class DeleteOffsets:
-    """`unread_in`: the generation of the group in which no member reads them; 0: the group has to have no members."""
+    """Deletes committed offsets.
+
+    `unread_in` is the group generation in which no member reads these partitions. If it is 0, the group must be empty.
+    """
 
     partitions: tuple[TopicPartition, ...]
     unread_in: int = 0
@@ -115,17 +121,20 @@ class DeleteOffsets:
 
 @frozen
 class DeleteGroup:
-    """The group, and its offsets."""
+    """Deletes the group and its offsets."""
 
 
 @frozen
 class MarkEmpty:
-    """The group has no members: from here on it counts how long that has been, if it does not yet."""
+    """Records that the group has no members, which starts its expiry timer unless that is running already."""
 
 
 @frozen
 class ExpireGroup:
-    """The group, and its offsets, if it rests since then and has committed nothing after `as_of`. Log ticks."""
+    """Deletes a group and its offsets if it has been empty since `resting_since` and has no commit after `as_of`.
+
+    Both times are log ticks.
+    """
 
     resting_since: int
     as_of: int
@@ -133,7 +142,7 @@ class ExpireGroup:
 
 @frozen
 class SetClassic:
-    """These are the members that speak Kafka's protocol. None: there are none any more."""
+    """Sets the members that use Kafka's classic protocol. None means that there are none."""
 
     members: ClassicMembers | None
 
@@ -157,14 +166,14 @@ Change = (
 
 @frozen
 class Trim:
-    """Entries before `raft_start` are needed by nobody: what they led to is in the state."""
+    """Allows the entries before `raft_start` to be removed, since the state contains their effects."""
 
     raft_start: LogIndex
 
 
 @frozen
 class Changes:
-    """Each with the name of its group."""
+    """The changes of one entry, each with the name of its group."""
 
     changes: tuple[tuple[str, Change], ...]
 
@@ -173,7 +182,7 @@ GroupsCommand = Trim | Changes
 
 
 def version_of(command: GroupsCommand) -> int:
-    """The one version in which `command` may be proposed, once the cluster version allows it."""
+    """Return the only version in which `command` may be proposed, once the cluster version allows it."""
     changes = command.changes if isinstance(command, Changes) else ()
     if any(isinstance(change, EndTransaction) and change.number for _, change in changes):
         return NUMBERED_VERSION
@@ -195,7 +204,7 @@ def _is_transactional(change: Change) -> bool:
 
 
 def encode(command: GroupsCommand) -> bytes:
-    """The body of `command`, of the version that ``version_of`` says."""
+    """Encode `command` as an entry body of version ``version_of(command)``."""
     match command:
         case Trim(raft_start):
             message = groups_pb2.GroupsCommand(trim=storage_pb2.TrimCommand(raft_start=raft_start))
@@ -207,7 +216,7 @@ def encode(command: GroupsCommand) -> bytes:
 
 
 def decode(body: bytes, version: int) -> GroupsCommand:
-    """The command in an entry's body. Raises PoisonEntry where this version does not understand all of it."""
+    """Decode an entry's body. Raises PoisonEntry if this release does not understand all of it."""
     if version not in _VERSIONS:
         raise PoisonEntry(f"a command of version {version}; this node understands {_VERSIONS[-1]} and must be upgraded")
     try:
@@ -220,7 +229,7 @@ def decode(body: bytes, version: int) -> GroupsCommand:
 
 
 def _read(message: groups_pb2.GroupsCommand) -> GroupsCommand:
-    """Raises ValueError."""
+    """Convert a message to its command. Raises ValueError if it is invalid."""
     match message.WhichOneof("command"):
         case "trim":
             return Trim(LogIndex(message.trim.raft_start))

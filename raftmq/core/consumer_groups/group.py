@@ -1,4 +1,4 @@
-"""One consumer group: how it gets from one assignment to the next without two members ever reading one partition.
+"""One consumer group, and the incremental rebalancing that never lets two members read the same partition.
 
 Each partition has a *target*, the member that is to read it, and at most one *owner*, the member that may read it now.
 
@@ -7,7 +7,8 @@ Each partition has a *target*, the member that is to read it, and at most one *o
     owner is not the target         it has to give the partition up: it stops, then confirms ──> no owner
     no owner                        the target owns it at once, since this epoch
 
-No member waits for one that owns nothing of its target. Members learn of it by heartbeats; nothing is written for that.
+A member waits only for members that own part of its target. Members learn of changes through heartbeats, which write
+nothing to the log.
 """
 
 from __future__ import annotations
@@ -44,16 +45,18 @@ from raftmq.errors import (
 MEMBERS_MAX = 1_000
 OFFSETS_MAX = 20_000
 SUBSCRIPTIONS_MAX = 10_000
-"""Names of topics, over all members: all of them are written anew whenever a member comes or goes."""
+"""The maximum number of subscriptions over all members. All are rewritten whenever a member joins or leaves."""
 METADATA_BYTES_MAX = 4 << 20
-"""Of one group. Every replica holds them in memory."""
+"""The limit on offset metadata per group. Every replica holds it in memory."""
 
 
 class ConsumerGroup:
-    """Not thread-safe. Whatever raises has changed nothing.
+    """The members, assignment and committed offsets of one consumer group.
 
-    Invariants: `owners` and `target` name members only; a partition has one owner; once no member has anything to give
-    up, owners are targets.
+    It is not thread-safe. A method that raises has changed nothing.
+
+    Invariants: `owners` and `target` name only members; a partition has at most one owner; and once no member has
+    anything to give up, the owners equal the targets.
     """
 
     def __init__(self, name: str) -> None:
@@ -63,7 +66,7 @@ class ConsumerGroup:
         self.epoch = 0
         """Grows with every change of who should read what."""
         self.resting_since = 0
-        """Log tick since which it is known to have no members; 0: it is not."""
+        """The log tick since which the group is known to be empty, or 0 if it is not."""
         self.assignor = Assignor.STICKY
         self.facts: dict[str, TopicMetadata] = {}
         """Topics that members read, by name, as far as they exist."""
@@ -74,14 +77,14 @@ class ConsumerGroup:
         self.target: Assignment = {}
         self.offsets: dict[TopicPartition, OffsetAndMetadata] = {}
         self.pending = PendingOffsets()
-        """What open transactions have committed: it does not count yet."""
+        """The offsets committed in open transactions, which have not taken effect yet."""
         self._views: dict[str, tuple[tuple[TopicPartition, ...], tuple[TopicPartition, ...]]] = {}
         self._shares: Counter[str] = Counter()
         """How many partitions each member is to read, as of `_views`."""
 
     @property
     def is_forgettable(self) -> bool:
-        """There is nothing in it that anybody could ask for."""
+        """Whether the group has no members and no offsets, so that it can be dropped."""
         return not self.members and not self.offsets and not self.pending and self.classic is None
 
     @property
@@ -91,7 +94,7 @@ class ConsumerGroup:
 
     @property
     def generation(self) -> int:
-        """Another one whenever a member comes or goes, or reads other topics."""
+        """A number that changes whenever a member joins, leaves or changes its subscriptions."""
         return self.epoch if self.classic is None else self.classic.generation
 
     def reads(self, topic_id: int, name: str) -> bool:
@@ -117,7 +120,7 @@ class ConsumerGroup:
         return len(assigned) == self._shares[member_id] and not revoking
 
     def member(self, member_id: str, instance_id: str = "") -> Member:
-        """Raises UnknownMember, or FencedMember where another one goes by `instance_id` now."""
+        """Return a member. Raises UnknownMember, or FencedMember if another member has taken over `instance_id`."""
         found = self.members.get(member_id)
         if found is not None:
             return found
@@ -168,7 +171,7 @@ class ConsumerGroup:
         self._assign()
 
     def expect_room(self, member: Member) -> None:
-        """For what `member` subscribes to. Raises PreconditionFailed."""
+        """Raise PreconditionFailed if the subscriptions of `member` would exceed the group's limit."""
         others = sum(len(member_.topics) for name, member_ in self.members.items() if name != member.member_id)
         if others + len(member.topics) > SUBSCRIPTIONS_MAX:
             raise PreconditionFailed(
@@ -184,8 +187,10 @@ class ConsumerGroup:
         self._assign()
 
     def confirm(self, member_id: str, epoch: int, partitions: Iterable[TopicPartition]) -> None:
-        """The member, which has heard of `epoch`, reads `partitions` no more. What it is not to give up is passed over,
-        and what it is to give up since a later epoch: it may have been given it back between. Raises UnknownMember.
+        """Record that the member, which has seen `epoch`, has stopped reading `partitions`. Raises UnknownMember.
+
+        Partitions that are not being revoked are ignored. So are those revoked in a later epoch, because the member may
+        have got them back in between.
         """
         self.member(member_id)
         mine = set(self.revoking(member_id))
@@ -196,7 +201,9 @@ class ConsumerGroup:
         self._settle()
 
     def topics_changed(self, facts: Iterable[TopicMetadata], deleted: Iterable[int]) -> list[TopicPartition]:
-        """Topics are these now; returns those whose offsets went with the topics `deleted`."""
+        """Replace the topic metadata, and return the partitions whose offsets were dropped with the `deleted`
+        topics.
+        """
         before = dict(self.facts)
         self.facts = {}
         self._know(facts)
@@ -212,7 +219,7 @@ class ConsumerGroup:
         return lost
 
     def begin_added(self, before: Mapping[str, TopicMetadata], log_tick: int, wall_ms: int) -> list[TopicPartition]:
-        """Begin at the first record of partitions that topics have got which the group read `before`; returns them.
+        """Commit offset 0 for partitions that were added to topics that the group read `before`, and return them.
 
         With start "latest" a member would otherwise skip what was sent to them before it was assigned them. Topics get
         partitions only from cluster version 8 on: earlier nodes, which know nothing of this, never have to apply it.
@@ -229,8 +236,11 @@ class ConsumerGroup:
         return added
 
     def _holder_of(self, instance_id: str) -> Member | None:
-        """The first by id: a member that joins once more may take the instance id of another one, and the order of
-        `members` is not the same on all replicas."""
+        """Return the member with this instance id.
+
+        A member that rejoins may take the instance id of another. The lowest member id wins then, because the order of
+        `members` differs between replicas.
+        """
         held = (member for member in self.members.values() if member.instance_id == instance_id)
         return min(held, key=lambda one: one.member_id, default=None) if instance_id else None
 
@@ -250,12 +260,12 @@ class ConsumerGroup:
             self.facts[topic.name] = topic
 
     def _assign(self) -> None:
-        """Members or topics are others."""
+        """Start a new epoch and compute new targets, after the members or topics changed."""
         self.epoch += 1
         read = {name for member in self.members.values() for name in member.topics}
         self.facts = {name: topic for name, topic in sorted(self.facts.items()) if name in read}
         members = [member for _, member in sorted(self.members.items())]
-        # What is owned counts, and what is promised, where nobody owns it: a member that was to get it loses nothing.
+        # Start from the owners, and from the targets of unowned partitions, so that no member loses what it was due.
         before = {**self.target, **{key: owner.member_id for key, owner in self.owners.items()}}
         self.target = assign(self.assignor, members, self.facts.values(), before)
         self._settle()
@@ -279,8 +289,10 @@ class ConsumerGroup:
     # -- offsets ---------------------------------------------------------------------------------------------------
 
     def commit(self, change: Commit, log_tick: int, wall_ms: int) -> list[RaftmqError | None]:
-        """For each offset: committed (None), or why not. Raises UnknownMember, StaleMember or GroupNotEmpty where none
-        is."""
+        """Commit offsets, and return None or an error for each.
+
+        Raises UnknownMember, StaleMember or GroupNotEmpty if the whole commit is rejected.
+        """
         member_id, epoch, producer_id = change.member_id, change.epoch, change.producer_id
         self.expect_committer(member_id)
         if self.classic is None and member_id and epoch > self.epoch:
@@ -307,8 +319,7 @@ class ConsumerGroup:
     def end_transaction(
         self, producer_id: ProducerId, log_tick: int, wall_ms: int, *, commit: bool
     ) -> list[TopicPartition]:
-        """What this producer's transaction has committed counts, or (not `commit`) is forgotten. Returns the partitions
-        whose offsets are others."""
+        """Apply or discard the offsets of this producer's transaction, and return the partitions that changed."""
         taken = self.pending.take(producer_id)
         if not commit:
             return []
@@ -317,7 +328,7 @@ class ConsumerGroup:
         return [key for key, _ in taken]
 
     def expect_committer(self, member_id: str) -> None:
-        """Whether `member_id` may commit at all; empty: somebody outside. Raises UnknownMember, GroupNotEmpty."""
+        """Raise UnknownMember or GroupNotEmpty unless `member_id` may commit. An empty id is a non-member."""
         if member_id:
             if self.classic is None or member_id not in self.classic.member_ids:
                 self.member(member_id)
@@ -325,7 +336,7 @@ class ConsumerGroup:
             raise GroupNotEmpty(f"group {self.name} has members: only they may commit", field="member_id")
 
     def expect_room_beside(self, wanted: Sequence[tuple[TopicPartition, Position]]) -> None:
-        """For the metadata of offsets. Raises PreconditionFailed."""
+        """Raise PreconditionFailed if the metadata of `wanted` would exceed the group's limit."""
         more = sum(len(position.metadata) for _, position in wanted)
         if not more:
             return
@@ -340,7 +351,7 @@ class ConsumerGroup:
             )
 
     def _rejection(self, member_id: str, epoch: int, key: TopicPartition) -> RaftmqError | None:
-        """Why the member may commit nothing of this partition, if so."""
+        """Return the error that bars the member from committing to this partition, if any."""
         if self.classic is not None:
             if epoch != self.classic.generation:
                 return StaleMember(f"{epoch} is not the group's generation", field="member_epoch")
@@ -357,7 +368,7 @@ class ConsumerGroup:
     def _objection(
         self, key: TopicPartition, known: Position | None, position: Position, *, rewind: bool
     ) -> RaftmqError | None:
-        """Why `position` cannot follow the `known` one, if so."""
+        """Return the error that bars `position` from following the `known` one, if any."""
         if known is None:
             may_be_full = len(self.offsets) + len(self.pending) >= OFFSETS_MAX  # some may be in both
             if may_be_full and key not in self.pending and len(self._keys()) >= OFFSETS_MAX:
@@ -376,8 +387,9 @@ class ConsumerGroup:
         return self.offsets.keys() | set(self.pending) if self.pending else self.offsets.keys()
 
     def set_offsets(self, wanted: Sequence[tuple[TopicPartition, Position]], log_tick: int, wall_ms: int) -> None:
-        """Whatever they were before, and whatever becomes of open transactions. Raises GroupNotEmpty,
-        PreconditionFailed."""
+        """Reset offsets, overriding earlier commits and open transactions. Raises GroupNotEmpty or
+        PreconditionFailed.
+        """
         self.expect_empty()
         if len({*self._keys(), *(key for key, _ in wanted)}) > OFFSETS_MAX:
             raise PreconditionFailed(f"group {self.name} may have {OFFSETS_MAX} offsets")
@@ -386,19 +398,21 @@ class ConsumerGroup:
             self.offsets[key] = OffsetAndMetadata(position, log_tick, wall_ms)
 
     def delete_offsets(self, partitions: Collection[TopicPartition], unread_in: int = 0) -> None:
-        """Raises GroupNotEmpty."""
+        """Delete committed and pending offsets. Raises GroupNotEmpty."""
         self.expect_unread(unread_in)
         for key in partitions:
             self.offsets.pop(key, None)
         self.pending.forget(partitions)
 
     def rest(self, log_tick: int) -> None:
-        """Raises GroupNotEmpty."""
+        """Start the expiry timer of an empty group, unless it is running. Raises GroupNotEmpty."""
         self.expect_empty()
         self.resting_since = self.resting_since or max(1, log_tick)
 
     def expect_forgotten(self, resting_since: int, as_of: int) -> None:
-        """Nothing was heard of the group between the two. Raises GroupNotEmpty, PreconditionFailed."""
+        """Raise GroupNotEmpty or PreconditionFailed unless the group has been empty since `resting_since`, with no
+        commit after `as_of`.
+        """
         self.expect_empty()
         if self.resting_since != resting_since or self.last_committed > as_of:
             raise PreconditionFailed(f"group {self.name} was heard of meanwhile", field="group")
@@ -409,22 +423,22 @@ class ConsumerGroup:
         return max((committed.log_tick for committed in self.offsets.values()), default=0)
 
     def expect_unread(self, unread_in: int) -> None:
-        """That members are those of the generation `unread_in`, or that there are none. Raises GroupNotEmpty."""
+        """Raise GroupNotEmpty unless the group is empty or in generation `unread_in`."""
         if unread_in != self.generation:
             self.expect_empty()
 
     def expect_decided(self) -> None:
-        """Raises NotReady while a transaction is open that has committed offsets here."""
+        """Raise NotReady while an open transaction has committed offsets in this group."""
         if self.pending:
             raise NotReady(f"a transaction is open that commits offsets of group {self.name}", field="group")
 
     def expect_empty(self) -> None:
-        """Raises GroupNotEmpty."""
+        """Raise GroupNotEmpty if the group has members."""
         if self.size:
             raise GroupNotEmpty(f"group {self.name} has {self.size} members: stop them first", field="group")
 
     def set_classic(self, members: ClassicMembers | None) -> None:
-        """Raises GroupNotEmpty where it has members that speak gRPC."""
+        """Set the members that use Kafka's protocol. Raises GroupNotEmpty if the group has gRPC members."""
         if self.members:
             raise GroupNotEmpty(f"group {self.name} has members that speak gRPC", field="group")
         self.classic, self.resting_since = members, 0

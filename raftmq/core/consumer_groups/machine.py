@@ -1,7 +1,7 @@
-"""The state machine of a Raft group of consumer groups: what its committed log, applied in order, amounts to.
+"""The state machine of a group coordinator, which derives consumer groups by applying its committed log in order.
 
-Unlike a partition's, this log is of no use once it is applied: everything that it led to is in the derived state. So
-all of it may be trimmed, as far as no replica still has to get it.
+Unlike a partition's log, this one is not needed once it is applied, because the derived state contains all its effects.
+So every entry may be trimmed once no replica needs it for catching up.
 """
 
 from __future__ import annotations
@@ -22,25 +22,26 @@ from raftmq.internal.v1 import storage_pb2
 
 APPLIED_KEY = b""
 GROUPS_MAX = 10_000
-"""Of one coordinator. Every replica holds them in memory."""
+"""The maximum number of groups per coordinator. Every replica holds them in memory."""
 
 StateRow = tuple[StateKind, bytes, bytes | None]
 Result = RaftmqError | list[RaftmqError | None] | None
-"""What became of a change: refused; committed or refused, offset by offset; or done."""
+"""The result of a change: an error, an error or None for each offset of a commit, or None for success."""
 
 
 class GroupsMachine(StateMachine):
     """The consumer groups of one coordinator.
 
-    PoisonEntry from `apply` means that the Raft group must stop on this node. The state is as it was before.
+    If `apply` raises PoisonEntry, the state is unchanged and the Raft group must stop on this node.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self.groups: dict[str, ConsumerGroup] = {}
         self.producers: dict[tuple[str, ProducerId], ProducerEpoch] = {}
-        """Those whose transactions commit offsets in a group, in order of their last use. They outlive the group: what
-        comes late would make it anew."""
+        """The producers whose transactions commit offsets in a group, in order of last use. They outlive the group,
+        because a late commit would otherwise recreate it.
+        """
         self._dirty: set[str] = set()
         self._dirty_offsets: set[tuple[str, TopicPartition]] = set()
         self._dirty_producers: set[tuple[str, ProducerId]] = set()
@@ -85,7 +86,7 @@ class GroupsMachine(StateMachine):
             group.pending.changed.clear()
 
     def take_rows(self) -> list[StateRow]:
-        """Rows that changed since the last call, in order of (kind, key); to be written in one batch."""
+        """Return the rows that changed since the last call, sorted by (kind, key). Write them in one batch."""
         if self._taken_index == self.applied_index:
             return []
         self._taken_index = self.applied_index
@@ -112,14 +113,14 @@ class GroupsMachine(StateMachine):
         return taken
 
     def _encode_producer(self, known: tuple[str, ProducerId]) -> bytes | None:
-        """None: it is forgotten."""
+        """Encode a producer's row, or return None if the producer was forgotten."""
         producer, group = self.producers.get(known), self.groups.get(known[0])
         if producer is None:
             return None
         return rows.encode_producer(producer, {} if group is None else group.pending.of(known[1]))
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Everything that there is, in order of (kind, key): what ``restore`` needs to come to this very state."""
+        """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
         groups = sorted((rows.group_key(name), group) for name, group in self.groups.items())
         offsets = [
             (rows.offset_key(name, partition), rows.encode_offset(committed))
@@ -143,8 +144,7 @@ class GroupsMachine(StateMachine):
     # -- applying --------------------------------------------------------------------------------------------------
 
     def apply(self, entry: LogEntry) -> list[Result]:
-        """Apply a committed entry; returns what became of each of its changes. Raises PoisonEntry; nothing has changed
-        then."""
+        """Apply a committed entry and return the result of each change. If it raises PoisonEntry, nothing changed."""
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
             raise poison(entry, "goes back in time")
@@ -170,7 +170,7 @@ class GroupsMachine(StateMachine):
         return results
 
     def _change(self, name: str, change: Change, entry: LogEntry) -> Result:
-        """Decide one change. Whatever refuses it has changed nothing."""
+        """Apply one change. A rejected change leaves the state as it was."""
         if isinstance(change, commands.EndTransaction):
             self._end_transaction(name, change, entry)
             return None
@@ -188,7 +188,7 @@ class GroupsMachine(StateMachine):
         return result
 
     def _settle(self, name: str, group: ConsumerGroup) -> None:
-        """Note what has changed in a group, and whether there is anything left of it."""
+        """Mark the group's changes for storage, and drop the group if nothing is left of it."""
         self._dirty_producers.update((name, producer_id) for producer_id in group.pending.changed)
         group.pending.changed.clear()
         if group.is_forgettable:
@@ -198,7 +198,7 @@ class GroupsMachine(StateMachine):
     # -- transactions ----------------------------------------------------------------------------------------------
 
     def _expect_turn(self, name: str, change: Change) -> None:
-        """Raises FencedProducer, NotReady where a commit belongs to no transaction that is open now."""
+        """Raise FencedProducer or NotReady if a commit does not belong to the producer's current transaction."""
         if not isinstance(change, commands.Commit) or not change.producer_id:
             return
         known = self.producers.get((name, change.producer_id))
@@ -210,14 +210,14 @@ class GroupsMachine(StateMachine):
         return group is not None and bool(group.pending.of(producer_id))
 
     def _use(self, name: str, producer_id: ProducerId, epoch: int, entry: LogEntry, number: int = 0) -> None:
-        """`number`: of the end that the entry brings."""
+        """Record a producer's activity. `number` is that of the transaction marker in the entry, if any."""
         known = self.producers.pop((name, producer_id), None)
         last_end = known.last_end if known is not None and known.epoch == epoch else 0
         self.producers[name, producer_id] = ProducerEpoch(epoch, entry.log_tick, number or last_end)
         self._dirty_producers.add((name, producer_id))
 
     def _end_transaction(self, name: str, end: commands.EndTransaction, entry: LogEntry) -> None:
-        """Nothing changes if this end is known. Where the group is gone, its producer is remembered all the same."""
+        """End a transaction, unless its end is known already. The producer is remembered even if the group is gone."""
         producer_id, group = end.producer_id, self.groups.get(name)
         known = self.producers.get((name, producer_id))
         is_open = self._is_open(name, producer_id)
@@ -232,7 +232,7 @@ class GroupsMachine(StateMachine):
             self._settle(name, group)
 
     def _forget_producers(self, log_tick: int) -> None:
-        """Those that were not used for long, unless they have a transaction open."""
+        """Forget expired producers that have no open transaction."""
         gone: list[tuple[str, ProducerId]] = []
         for known, producer in self.producers.items():
             if log_tick - producer.log_tick < EXPIRY_MS:
@@ -260,8 +260,11 @@ class GroupsMachine(StateMachine):
                 raise UnknownGroup(f"there is no group {name}", field="group")
 
     def expect_possible(self, name: str, change: Change) -> None:
-        """Raises what `change` would be refused with as a whole, were it applied now; and what is too much for replicas
-        to hold, which is a limit of the coordinator, not of the log: those who ask at once may get past it together."""
+        """Raise the error that would reject `change` as a whole if it were applied now.
+
+        This also checks the limits on what replicas hold. The coordinator enforces those, not the log, so concurrent
+        requests may exceed them together.
+        """
         if isinstance(change, commands.EndTransaction):
             return
         self._expect_turn(name, change)

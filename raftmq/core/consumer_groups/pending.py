@@ -1,15 +1,15 @@
-"""Offsets that open transactions have committed: kept aside until the end makes them count, or drops them.
+"""Offsets that were committed in open transactions. They are held back until the transaction commits or aborts.
 
     commit in a transaction ──> pending ──end: committed──> offsets of the group
                                    └──────end: aborted────> forgotten
 
-Members are checked when they commit, so the end asks nobody. Meanwhile nobody should begin to read where such an offset
-is about to be replaced: work would be done twice. Whoever commits there all the same, without a transaction or in
-another one, takes no offset back: of what is committed after all of it, the highest counts.
+Membership is checked at the time of the commit, so the end of the transaction checks nothing. In the meantime, no
+consumer should start reading a partition whose offset is about to be replaced, or work would be done twice. If one
+commits there anyway, outside a transaction or in another one, no offset moves backwards: the highest committed offset
+wins.
 
-What is remembered of a producer, and for how long, keeps commits out that come behind the end of their transaction: it
-ends in another epoch than it has begun in. Where the epoch stays, the number of the last end keeps an end out that
-comes again.
+A transaction ends in a later epoch than it began in, so remembering each producer's epoch fences commits that arrive
+after the end. If the epoch stays the same, the number of the last end filters out a repeated end.
 """
 
 from __future__ import annotations
@@ -23,23 +23,24 @@ from raftmq.core.consumer_groups.types import Position, TopicPartition
 from raftmq.errors import FencedProducer, NotReady
 
 EXPIRY_MS = 24 * 60 * 60 * 1000
-"""A producer is forgotten after so much log time without a commit or an end. Later than any call can come that was on
-its way. Never change it: all replicas must forget the same."""
+"""A producer is forgotten after this much log time without a commit or an end, which is longer than any request can be
+in flight. Never change it: all replicas must forget the same producers.
+"""
 RETRY_MS = 5
 _NOTHING: Mapping[TopicPartition, Position] = MappingProxyType({})
 
 
 class PendingOffsets:
-    """Those of one consumer group. A transaction of which all offsets were forgotten has none."""
+    """The pending offsets of one consumer group. A transaction whose offsets were all forgotten is not listed."""
 
     def __init__(self) -> None:
         self.changed: set[ProducerId] = set()
-        """Whose offsets are not as they were stored."""
+        """The producers whose offsets have changed since they were stored."""
         self._offsets: dict[ProducerId, dict[TopicPartition, Position]] = {}
         self._producers: dict[TopicPartition, set[ProducerId]] = {}
 
     def __len__(self) -> int:
-        """Of how many partitions."""
+        """Return the number of partitions with a pending offset."""
         return len(self._producers)
 
     def __contains__(self, key: TopicPartition) -> bool:
@@ -69,19 +70,19 @@ class PendingOffsets:
         self.changed.add(producer_id)
 
     def passed(self, key: TopicPartition, offset: int) -> None:
-        """An offset counts from now on: forget those that would take the group back behind it."""
+        """Record that `offset` has taken effect, and forget the pending offsets that are not beyond it."""
         for producer_id in sorted(self._producers.get(key, ())):
             if self._offsets[producer_id][key].offset <= offset:
                 self._remove(producer_id, key)
 
     def forget(self, keys: Iterable[TopicPartition]) -> None:
-        """Nothing of these partitions is to count, whatever becomes of the transactions."""
+        """Forget the pending offsets of these partitions, however their transactions end."""
         for key in keys:
             for producer_id in sorted(self._producers.get(key, ())):
                 self._remove(producer_id, key)
 
     def take(self, producer_id: ProducerId) -> list[tuple[TopicPartition, Position]]:
-        """The producer's transaction has ended: what it had committed, which is in here no more."""
+        """Remove and return the offsets of a producer whose transaction has ended."""
         taken = sorted(self.of(producer_id).items())
         for key, _ in taken:
             self._remove(producer_id, key)
@@ -100,27 +101,28 @@ class PendingOffsets:
 
 @frozen
 class ProducerEpoch:
-    """Of a producer that commits offsets in a group."""
+    """The state of a producer that commits offsets in a group."""
 
     epoch: int
-    """Of its open transaction, or of its next one."""
+    """The epoch of its open transaction, or of its next one."""
     log_tick: int
-    """Of its last commit, or of the end of its last transaction."""
+    """The time of its last commit, or of the end of its last transaction."""
     last_end: int = 0
     """The number of the last end in this epoch; 0: none had one."""
 
     def expect_turn(self, epoch: int, *, is_open: bool) -> None:
-        """Raises what refuses a commit of this `epoch`: FencedProducer, or NotReady while the end of the transaction
-        before is on its way."""
+        """Raise FencedProducer if `epoch` is stale, or NotReady while the previous transaction has yet to end here."""
         if epoch < self.epoch:
             raise FencedProducer(f"the producer is in epoch {self.epoch} by now: the transaction of {epoch} has ended")
         if is_open and epoch > self.epoch:
             raise NotReady("the producer's transaction before this one has yet to end here", retry_after_ms=RETRY_MS)
 
     def knows_end(self, epoch: int, *, is_new_epoch: bool, number: int, is_open: bool) -> bool:
-        """Whether the transaction has ended that leaves the producer in `epoch`. `is_new_epoch`: it was of an earlier
-        one, so that what is open in this one has begun since. `number`: of an end that keeps the epoch; see
-        ``transactions.transaction.End``."""
+        """Return whether the transaction that leaves the producer in `epoch` has ended.
+
+        `is_new_epoch` means that it had an earlier epoch, so whatever is open in `epoch` began later. `number`
+        identifies an end that keeps the epoch: see ``transactions.transaction.End``.
+        """
         if self.epoch != epoch:
             return self.epoch > epoch
         return number <= self.last_end if number else is_new_epoch or not is_open

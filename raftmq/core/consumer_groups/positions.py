@@ -1,4 +1,4 @@
-"""How far the consumer groups of one coordinator have come, partition by partition: for whoever keeps the records."""
+"""The progress of one coordinator's consumer groups in each partition, for the leaders that retain the records."""
 
 from __future__ import annotations
 
@@ -11,16 +11,15 @@ from raftmq.core.consumer_groups.group import ConsumerGroup
 from raftmq.core.consumer_groups.types import TopicPartition
 
 LEFT = Offset(2**63 - 1)
-"""Where a group is that reads a partition no more: never behind."""
+"""The position of a group that no longer reads a partition. It never lags."""
 
 
 @frozen
 class Consumers:
-    """The consumer groups of one partition."""
+    """A summary of the consumer groups that read one partition."""
 
     lowest: Offset | None = None
-    """The lowest committed offset, whether it counts already or is a matter of an open transaction; None: there is
-    none."""
+    """The lowest committed offset, including those of open transactions, or None if there is none."""
     is_awaited: bool = False
     """A group reads the partition, and has committed nothing of it yet."""
     lowest_group: str = ""
@@ -40,8 +39,10 @@ NOBODY = Consumers()
 def consumers_of(
     groups: Iterable[ConsumerGroup], topic_ids: Collection[int], names: Mapping[int, str] = MappingProxyType({})
 ) -> dict[TopicPartition, Consumers]:
-    """Of partitions of these topics that a group has committed an offset of, or reads. `names`: of the topics; without
-    them no group has left one."""
+    """Summarize the groups of each partition of these topics that a group reads or has an offset in.
+
+    `names` maps topic ids to names. Without it, no group counts as having left a topic.
+    """
     found: dict[TopicPartition, Consumers] = {}
     for group in sorted(groups, key=lambda group: group.name):
         left = {at for at in topic_ids if at in names and group.size and not group.reads(at, names[at])}
@@ -67,7 +68,7 @@ def _lowest_offsets(group: ConsumerGroup) -> Iterator[tuple[TopicPartition, Offs
 
 
 def joined(one: Consumers, other: Consumers) -> Consumers:
-    """Of both groups, or of the groups of both coordinators."""
+    """Merge the summaries of two groups, or of the groups of two coordinators."""
     lowest = min((each.lowest for each in (one, other) if each.lowest is not None), default=None)
     behind = [each for each in (one, other) if each.behind is not None]
     last = min(behind, key=lambda each: each.behind or 0, default=NOBODY)

@@ -49,7 +49,7 @@ def encode_group(group: ConsumerGroup) -> bytes:
 
 
 def decode_group(key: bytes, value: bytes) -> ConsumerGroup:
-    """Raises ValueError."""
+    """Decode a group's row. Raises ValueError if it is invalid."""
     row = parse_strictly(groups_pb2.ConsumerGroupRow, value)
     group = ConsumerGroup(key.decode())
     group.is_new = False
@@ -75,7 +75,7 @@ def offset_key(name: str, partition: TopicPartition) -> bytes:
 
 
 def decode_offset_key(key: bytes) -> tuple[str, TopicPartition]:
-    """Raises ValueError, struct.error."""
+    """Decode the key of an offset row. Raises ValueError or struct.error if it is invalid."""
     name, rest = _split(key, _PARTITION)
     return name, TopicPartition(*rest)
 
@@ -85,7 +85,7 @@ def producer_key(name: str, producer_id: ProducerId) -> bytes:
 
 
 def decode_producer_key(key: bytes) -> tuple[str, ProducerId]:
-    """Raises ValueError, struct.error."""
+    """Decode the key of a producer row. Raises ValueError or struct.error if it is invalid."""
     name, (producer_id,) = _split(key, _PRODUCER)
     return name, ProducerId(producer_id)
 
@@ -115,13 +115,13 @@ def encode_offset(committed: OffsetAndMetadata) -> bytes:
 
 
 def decode_offset(value: bytes) -> OffsetAndMetadata:
-    """Raises ValueError."""
+    """Decode an offset row. Raises ValueError if it is invalid."""
     row = parse_strictly(groups_pb2.CommittedOffsetRow, value)
     return OffsetAndMetadata(Position(row.offset, row.metadata, row.leader_epoch), row.log_tick, row.wall_ms)
 
 
 def encode_producer(producer: ProducerEpoch, offsets: Mapping[TopicPartition, Position]) -> bytes:
-    """`offsets`: what its open transaction has committed."""
+    """Encode a producer's row, with the `offsets` that its open transaction has committed."""
     return groups_pb2.PendingOffsetsRow(
         producer_epoch=producer.epoch,
         offsets=commands.offsets_to_proto(sorted(offsets.items())),
@@ -131,6 +131,6 @@ def encode_producer(producer: ProducerEpoch, offsets: Mapping[TopicPartition, Po
 
 
 def decode_producer(value: bytes) -> tuple[ProducerEpoch, tuple[tuple[TopicPartition, Position], ...]]:
-    """Raises ValueError."""
+    """Decode a producer row. Raises ValueError if it is invalid."""
     row = parse_strictly(groups_pb2.PendingOffsetsRow, value)
     return ProducerEpoch(row.producer_epoch, row.log_tick, row.last_end), commands.offsets_from_proto(row.offsets)

@@ -1,4 +1,4 @@
-"""What members read that speak Kafka's classic protocol. They tell it each other, in a form of their clients' own."""
+"""Parses the subscriptions of members that use Kafka's classic protocol, whose format the clients define."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from raftmq.core.consumer_groups.types import ClassicMembers
 from raftmq.internal.v1 import groups_pb2
 
 _HEAD = struct.Struct(">hi")
-"""Version and number of topics: so all versions begin."""
+"""Every version begins with the version number and the number of topics."""
 _SIZE = struct.Struct(">h")
 
 
 def subscribes(members: ClassicMembers, topic: str) -> bool:
-    """Whether one of `members` reads `topic`, or may: what cannot be read is taken for yes."""
+    """Return whether any of `members` subscribes to `topic`. A subscription that cannot be parsed counts as yes."""
     topics = _read(members)
     return topics is None or topic.encode() in topics
 
 
 @lru_cache(1_000)
 def _read(members: ClassicMembers) -> frozenset[bytes] | None:
-    """The topics that `members` read; None: that cannot be said."""
+    """Return the topics that `members` subscribe to, or None if a subscription cannot be parsed."""
     try:
         group = groups_pb2.ClassicGroup.FromString(members.content)
         metadata = {known.metadata for member in group.members for known in member.subscriptions}
@@ -33,7 +33,7 @@ def _read(members: ClassicMembers) -> frozenset[bytes] | None:
 
 
 def _topics(metadata: bytes) -> set[bytes]:
-    """Raises struct.error and ValueError."""
+    """Parse the topic names of one subscription. Raises struct.error or ValueError."""
     _, count = _HEAD.unpack_from(metadata)
     found, at = set(), _HEAD.size
     for _ in range(count):

@@ -1,4 +1,4 @@
-"""What consumer groups are made of."""
+"""The value types of consumer groups."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raftmq.common.frozen import frozen
 
 
 class TopicPartition(NamedTuple):
-    """A partition, by its topic's id: another topic of the same name is another one."""
+    """A partition, identified by topic id, so that a recreated topic has different partitions."""
 
     topic_id: int
     partition: int
@@ -24,7 +24,7 @@ def numbers_by_topic(keys: Iterable[TopicPartition]) -> dict[int, list[int]]:
 
 
 class Assignor(IntEnum):
-    """How partitions are dealt. Numbers as in ``raftmq.v1.Assignor``; they are on disk."""
+    """The strategy for assigning partitions. Numbers as in ``raftmq.v1.Assignor``; they are on disk."""
 
     STICKY = 1
     RACK_AWARE = 2
@@ -37,7 +37,7 @@ class TopicMetadata:
     topic_id: int
     partitions: int
     racks: tuple[frozenset[str], ...] = ()
-    """Of each partition, where its replicas are; empty: not known."""
+    """The racks of each partition's replicas. Empty if they are unknown."""
 
     def every(self) -> list[TopicPartition]:
         return [TopicPartition(self.topic_id, number) for number in range(self.partitions)]
@@ -51,26 +51,26 @@ class Member:
     session_timeout_ms: int
     rebalance_timeout_ms: int
     joined_epoch: int = 0
-    """Of the group, once it was a member."""
+    """The group epoch in which the member joined."""
     instance_id: str = ""
-    """Empty: it has no name that outlives its id."""
+    """The id for static membership. Empty for a dynamic member."""
     client_id: str = ""
     rack: str = ""
 
 
 @frozen
 class Ownership:
-    """Who may read a partition, and since which epoch of the group."""
+    """The member that may read a partition, and the group epoch since which it may."""
 
     member_id: str
     since: int
     revoked: int = 0
-    """The epoch that gave it to another one: it has to be given up. 0: none did."""
+    """The epoch in which the partition was revoked from this member, or 0 if it was not."""
 
 
 @frozen
 class Position:
-    """A committed offset: everything below it is done with."""
+    """A committed offset. Every record below it has been processed."""
 
     offset: int
     metadata: str = ""
@@ -86,8 +86,10 @@ class OffsetAndMetadata:
 
 @frozen
 class ClassicMembers:
-    """The members that speak Kafka's classic protocol. Their state is the listener's; the group needs to know who may
-    commit."""
+    """The members that use Kafka's classic protocol.
+
+    The Kafka listener manages their state. The group only needs to know who may commit.
+    """
 
     generation: int
     member_ids: frozenset[str]

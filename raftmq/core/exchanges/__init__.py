@@ -1,4 +1,4 @@
-"""Where a published record goes. Pure: the image's exchanges in, topics and the way to them out; see README.md."""
+"""Message routing from exchanges to topics, as pure functions of the metadata image. See README.md."""
 
 from raftmq.core.exchanges.router import Route, Router, Step
 

@@ -1,13 +1,13 @@
-"""Which bindings of one exchange fit a record: compiled once, so that a record does not look at every binding.
+"""Matches a record against the bindings of one exchange, using an index so that not every binding is tested.
 
     DIRECT    a dictionary by routing key
-    FANOUT    nothing to look at
-    TOPIC     a trie of words, walked over once by the set of places where the key so far may have led to
+    FANOUT    no matching needed
+    TOPIC     a trie of words, walked once with the set of trie nodes that the key has reached so far
     HEADERS   each binding's headers, looked up in the record's
 
-A topic exchange's pattern has words between dots; ``*`` stands for one word, ``#`` for none or more. The empty key has
-no words (AMQP 0-9-1, 3.1.3.3). The set of places never has more than the trie has nodes, whatever the key: there is no
-backtracking that a key could be made to provoke.
+The pattern of a topic exchange consists of words separated by dots. ``*`` matches one word, and ``#`` matches zero or
+more. The empty key has no words (AMQP 0-9-1, 3.1.3.3). The set of reached nodes is never larger than the trie, so no
+key can provoke backtracking.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class Matcher:
             self._add(binding)
 
     def following(self, exchange: ExchangeRecord) -> Matcher:
-        """The matcher of `exchange`: this one, with the bindings that have come and gone, if these are known."""
+        """Return the matcher for `exchange`: this one, updated in place, if the changed bindings are known."""
         before, bindings = self.exchange.bindings, exchange.bindings
         touched = bindings.touched_since(before) if isinstance(bindings, Bindings) else None
         if touched is None or exchange.kind is not self.exchange.kind:
@@ -52,7 +52,7 @@ class Matcher:
         return self
 
     def fitting(self, routing_key: str, headers: Headers) -> Collection[Binding]:
-        """The bindings that fit, in the order in which they were added."""
+        """The bindings that match, in the order in which they were added."""
         match self.exchange.kind:
             case ExchangeKind.DIRECT:
                 return list(self._direct.get(routing_key, ()))
@@ -80,13 +80,13 @@ class Matcher:
 
 @dataclass(slots=True, eq=False)
 class _Place:
-    """A node of the trie: what the patterns that led here go on with, and the bindings whose patterns end here."""
+    """A node of the trie, with its children by next word and the bindings whose patterns end here."""
 
     next: dict[str, _Place] = field(default_factory=dict)
     ends: dict[Binding, int] = field(default_factory=dict)
     """With a number that is higher for those that were added later."""
     repeats: bool = False
-    """It stands behind a ``#``: any word leads from here to here."""
+    """Whether the node follows a ``#``, so that any word leads back to it."""
 
     def add(self, binding: Binding, position: int) -> None:
         place = self
@@ -106,7 +106,7 @@ class _Place:
 
 
 def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
-    """The bindings whose patterns fit all of `words`, with their numbers."""
+    """The bindings whose patterns match all of `words`, with their numbers."""
     places = _with_none(dict.fromkeys((root,)))
     for word in words:
         following: dict[_Place, None] = {}
@@ -122,7 +122,7 @@ def _led_to(root: _Place, words: Iterable[str]) -> list[tuple[int, Binding]]:
 
 
 def _with_none(places: dict[_Place, None]) -> dict[_Place, None]:
-    """`places`, and those behind a ``#`` that stands for no word. (Dicts, because the order of sets is no order.)"""
+    """Add the nodes that ``#`` reaches by matching zero words. Dicts are used because sets have no stable order."""
     waiting = list(places)
     while waiting:
         behind = waiting.pop().next.get(ANY_NUMBER)

@@ -1,11 +1,11 @@
-"""From an exchange along the bindings that fit to topics.
+"""Routes a record from an exchange, through the matching bindings, to topics.
 
     publish ──> exchange ──binding──> topic
                    │  └─────binding──> exchange ──binding──> topic ...
                    └──none fits──> alternate exchange ──binding──> topic
 
-Exchanges take their turns in the order in which they are reached, each once: circles are harmless, and a topic is
-named once however many ways lead to it.
+Each exchange is visited once, in the order in which it is reached. So cycles are harmless, and a topic is listed once
+however many paths lead to it.
 """
 
 from __future__ import annotations
@@ -23,34 +23,38 @@ NAME_SHOWN = 100
 
 @frozen
 class Step:
-    """An exchange's turn."""
+    """The result of matching a record at one exchange."""
 
     exchange: str
     bindings: tuple[Binding, ...]
-    """Those that fit, in the order in which they were added."""
+    """The matching bindings, in the order in which they were added."""
     alternate: str = ""
-    """Where it goes on because none fits; empty: nowhere, or not needed."""
+    """The alternate exchange that is used because no binding matches. Empty if there is none or it is not needed."""
 
 
 @frozen
 class Route:
     topics: tuple[str, ...]
-    """Each once, in the order in which they are reached. None: unroutable."""
+    """Each destination once, in the order reached. Empty if the record is unroutable."""
     steps: tuple[Step, ...]
     rejection: str = ""
-    """Why only SNS's publishers may take this route, which has no `topics` then: a binding on it asks for a filter or
-    an envelope. To pass over these, or over the binding, would be a silent error. Empty: anybody may."""
+    """Why only SNS publishers may use this route, or empty if anyone may. A binding on such a route needs a filter or
+    an envelope, and ignoring these or the binding would be a silent error. The route then has no `topics`.
+    """
 
     def unless_refused(self) -> Route:
-        """Raises PreconditionFailed."""
+        """Return the route, or raise PreconditionFailed if it has a `rejection`."""
         if self.rejection:
             raise PreconditionFailed(self.rejection, field="exchange")
         return self
 
 
 class Router:
-    """The exchanges of one image. A matcher is compiled when it is first needed. Matchers are shared with the router
-    before, and catch up with their exchange when they are used: there are never more of them than exchanges."""
+    """Routes records by the exchanges of one metadata image.
+
+    A matcher is compiled on first use. Matchers are shared with the previous router and catch up with their exchange
+    when they are used, so there is at most one per exchange.
+    """
 
     def __init__(self, exchanges: Mapping[str, ExchangeRecord], before: Router | None = None) -> None:
         self.exchanges = exchanges
@@ -63,8 +67,10 @@ class Router:
     def route(
         self, exchange: str, routing_key: str, headers: Sequence[tuple[str, bytes]] = (), more_keys: Sequence[str] = ()
     ) -> Route:
-        """Where a record goes that is published to `exchange`. `more_keys`: at each exchange, a binding may fit one of
-        these instead. Raises UnknownExchange."""
+        """Route a record that is published to `exchange`. Raises UnknownExchange.
+
+        At each exchange, a binding may match one of `more_keys` instead of the routing key.
+        """
         if exchange not in self.exchanges:
             raise UnknownExchange(f"there is no exchange {exchange[:NAME_SHOWN]!r}", field="exchange")
         by_name: dict[str, list[bytes]] = {}
@@ -88,7 +94,7 @@ class Router:
         return Route(tuple(topics), tuple(steps))
 
     def step(self, name: str, keys: Sequence[str], headers: Mapping[str, list[bytes]]) -> Step:
-        """The turn of one exchange."""
+        """Match a record at one exchange."""
         matcher, exchange = self._matchers.get(name), self.exchanges[name]
         if matcher is None or matcher.exchange is not exchange:
             matcher = self._matchers[name] = Matcher(exchange) if matcher is None else matcher.following(exchange)

@@ -1,7 +1,6 @@
-"""Rules of users in the metadata: the event, its replay, and decisions. Pure.
+"""ACL rules in the metadata: their event and the decisions that produce it. This module does no I/O.
 
-The event says what holds from now on for one user, resource and name. So its replay cannot fail, and the same event
-twice is the same as once.
+The event sets the complete rule for one user, resource and name. So its replay cannot fail, and it is idempotent.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ if TYPE_CHECKING:
     from raftmq.core.metadata.image import MetadataImage
 
 RULES_MAX = 10_000
-"""Pairs of a user and a name; each has any number of operations."""
+"""The maximum number of rules. A rule is a pair of a user and a name, with any number of operations."""
 _NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}|[a-zA-Z0-9._-]{0,248}\*")
-"""Of topics and exchanges."""
+"""Matches the name or prefix of a topic or an exchange."""
 
 
 @frozen
@@ -46,7 +45,7 @@ def add_rules(image: MetadataImage, added: Iterable[Rule]) -> Sequence[RulesSet]
 
 
 def remove_rules(image: MetadataImage, removed: Iterable[Rule]) -> Sequence[RulesSet]:
-    """Neither allow nor deny any more what `removed` says. What holds not anyway stays so. Raises InvalidArgument."""
+    """Remove the permissions and denials in `removed`, ignoring any that are not set. Raises InvalidArgument."""
     return _changes(image.rules, removed, lambda present, gone: present & ~gone)
 
 
@@ -62,7 +61,7 @@ def _changes(rules: Rules, given: Iterable[Rule], combine: Callable[[int, int], 
 
 
 def check_rule(rule: Rule, field: str) -> None:
-    """Raises InvalidArgument."""
+    """Validate a rule. Raises InvalidArgument."""
     if rule.user != EVERYONE and (problem := user_name_problem(rule.user)):
         raise InvalidArgument(problem, field=f"{field}.user")
     if rule.resource is Resource.CLUSTER and rule.name != ANY_NAME:

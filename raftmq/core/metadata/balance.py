@@ -9,8 +9,8 @@ Every planned move makes the cluster better by the first of these measures that 
 So the search ends, and its result is a plan that leaves nothing to plan. To even out disks, it takes replicas that are
 as large as what is missing; to even out the number of replicas, it takes the smallest ones.
 
-**Leaders** cost traffic, not room: the first replica of each partition is chosen last, so that nodes lead equally many
-partitions, and partitions with much traffic are on different nodes.
+**Leaders** cost traffic, not disk space: the first replica of each partition is chosen last, so that nodes lead equally
+many partitions, and partitions with much traffic are on different nodes.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Measurements:
     free: Mapping[NodeId, int]
     """The free bytes on a node's disk."""
     short: Collection[NodeId] = ()
-    """Nodes whose disk has too little room for more."""
+    """Nodes that are too low on disk space to take more replicas."""
 
 
 @frozen
@@ -97,7 +97,7 @@ def plan_balance(
 
 
 class _Draft:
-    """Where the replicas are to be."""
+    """A working copy of the replica assignment, which the search improves move by move."""
 
     def __init__(
         self, image: MetadataImage, measured: Measurements, in_sync: Mapping[GroupId, Collection[NodeId]]
@@ -246,7 +246,7 @@ class _Draft:
         return (self._bytes[node] + more) / self._capacity[node]
 
     def _excess(self, node: NodeId, more: int) -> float:
-        """How far the disk is outside of the band, with so many bytes more."""
+        """How far the disk is outside of the band, with `more` additional bytes."""
         return max(0.0, abs(self._fill(node, more) - self._average) - self._band)
 
     def _has_room(self, node: NodeId, size: int) -> bool:

@@ -12,14 +12,15 @@ from raftmq.errors import InvalidArgument
 _NAME = re.compile(r"[a-zA-Z0-9._-]{1,249}")
 
 TOPIC = "a topic"
-"""Of these alone programs written for Kafka have some whose names begin with "__"."""
+"""Only topics may have names that begin with "__", because some Kafka applications use such names."""
 
 ValueT = TypeVar("ValueT")
 
 
 def fits(condition: bool, event: object) -> None:
-    """Raises PoisonEntry unless `condition` is true. A committed event that contradicts this node's image was decided
-    by a leader with another image. So this node must stop the controller's group."""
+    """Raise PoisonEntry unless `condition` is true. A committed event that contradicts this node's image was decided by
+    a leader with another image. So this node must stop the controller's group.
+    """
     if not condition:
         raise PoisonEntry(f"does not fit what came before: {event}")
 
@@ -31,7 +32,7 @@ def present(found: ValueT | None, event: object) -> ValueT:
 
 
 def check_name(name: str, field: str = "name", of: str = TOPIC) -> None:
-    """Raises InvalidArgument if the name is malformed or reserved."""
+    """Raise InvalidArgument if the name is malformed or reserved."""
     if not _NAME.fullmatch(name) or name in (".", ".."):
         raise InvalidArgument(
             f"the name of {of} has 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-', and is not '.' or '..'", field=field
@@ -41,6 +42,6 @@ def check_name(name: str, field: str = "name", of: str = TOPIC) -> None:
 
 
 def check_range(value: int, low: int, high: int, field: str) -> None:
-    """Raises InvalidArgument."""
+    """Raise InvalidArgument unless `value` is between `low` and `high`, inclusive."""
     if not low <= value <= high:
         raise InvalidArgument(f"{field} is {value}, allowed are {low} to {high}", field=field)

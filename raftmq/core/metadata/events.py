@@ -134,7 +134,7 @@ class OperationKind(IntEnum):
     DRAIN_NODE = 2
     """Every replica on the node moves to another node, and so does the node's vote in the controller's group."""
     REMOVE_NODE = 3
-    """A node without replicas leaves the cluster for good."""
+    """A node without replicas leaves the cluster permanently."""
     MOVE_REPLICA = 4
     """A replica of a partition moves from one node to another."""
     REPAIR_NODE = 5
@@ -145,8 +145,9 @@ class OperationKind(IntEnum):
     @property
     def written(self) -> OperationKind:
         """The kind as the log and the API have it: a balance is the addition of node 0, which does not exist. So
-        releases that know no balance understand it. If one of them leads the controller, it brings moves that are under
-        way to their end and begins no others, and the balance can be cancelled."""
+        releases that know no balance understand it. If one of them leads the controller, it finishes the moves in
+        progress and begins no others, and the balance can be cancelled.
+        """
         return OperationKind.ADD_NODE if self is OperationKind.BALANCE else self
 
 

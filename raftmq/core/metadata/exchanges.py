@@ -1,4 +1,4 @@
-"""Exchanges and their bindings: records, events, decisions. ``raftmq.core.exchanges`` routes messages by them.
+"""The records, events and decisions of exchanges and bindings. ``raftmq.core.exchanges`` routes messages by them.
 
 Exchanges may be bound to each other in cycles: a router visits each exchange once per message. The topic or exchange
 that a binding or an alternate names must exist when the binding is added or the exchange declared, so that a typing
@@ -45,35 +45,37 @@ class ExchangeKind(IntEnum):
 
 
 SNS = "raftmq-sns:"
-"""Begins the labels in which SNS's topics and subscriptions keep their attributes. A binding with such a label asks for
-a filter or an envelope, which only SNS's own publishing applies: see ``exchanges.Route``."""
+"""The prefix of the labels in which SNS topics and subscriptions keep their attributes. A binding with such a label
+needs a filter or an envelope, which only a publish through SNS applies: see ``exchanges.Route``.
+"""
 
 
 class BindingHeader(NamedTuple):
     name: str
     value: bytes
-    """Empty: any value will do."""
+    """An empty value matches any value."""
 
 
 @frozen
 class Binding:
-    """Leads from an exchange to a topic or to another exchange. An exchange has no two equal bindings."""
+    """A binding from an exchange to a topic or to another exchange. An exchange has no two equal bindings."""
 
     topic: str = ""
     exchange: str = ""
     # Invariant: exactly one of the two is set.
     routing_key: str = ""
     headers: tuple[BindingHeader, ...] = ()
-    """Each name once."""
+    """The headers to match. Each name appears once."""
     any: bool = False
     """The record needs at least one of the headers, not all of them."""
     label: str = ""
-    """Kept for whoever made the binding. It tells bindings apart, and has no part in routing; but see `SNS`."""
+    """Opaque data of the binding's creator. It distinguishes bindings but does not affect routing, except for `SNS`."""
 
 
 class Bindings(Collection[Binding]):
-    """The bindings of an exchange in an image, in the order in which they were added. To find, add or remove one takes
-    hardly longer among thousands."""
+    """The bindings of an exchange in an image, in the order in which they were added. Lookups, additions and removals
+    stay fast with thousands of bindings.
+    """
 
     __slots__ = ("next_position", "positions")
 
@@ -117,7 +119,7 @@ class Bindings(Collection[Binding]):
         return after
 
     def touched_since(self, before: Collection[Binding]) -> list[Binding] | None:
-        """Those that were added or removed since `before`, in that order. None: that is not known."""
+        """Return the bindings that were added or removed since `before`, in order, or None if that is unknown."""
         return self.positions.touched_since(before.positions) if isinstance(before, Bindings) else None
 
 
@@ -130,7 +132,7 @@ class ExchangeDeclared:
     alternate: str = ""
     """The exchange that receives the records that no binding matches. Empty: none."""
     label: str = ""
-    """Kept for whoever declared the exchange first."""
+    """Opaque data of the client that first declared the exchange."""
 
 
 @frozen
@@ -170,7 +172,7 @@ ExchangeEvent = ExchangeDeclared | ExchangeRelabelled | ExchangeDeleted | Bindin
 Destination = tuple[str, str]
 """(topic, exchange), of which one is empty."""
 Way = tuple[str, Binding | None]
-"""An exchange, and the binding by which it leads somewhere. None: it leads there as to its alternate."""
+"""An exchange and its binding to a destination. The binding is None if the destination is its alternate exchange."""
 Ways = Mapping[Destination, Mapping[Way, None]]
 
 
@@ -264,7 +266,7 @@ def _with_way(ways: Ways, destination: Destination, way: Way) -> Ways:
 ROUTING_KEY_BYTES_MAX = 255
 PATTERN_WORDS_MAX = 32
 HEADERS_MAX = 16
-"""Headers that a binding may have."""
+"""The maximum number of headers in a binding."""
 HEADER_NAME_BYTES_MAX = 256
 HEADER_VALUE_BYTES_MAX = 1024
 """Limited because every node holds all bindings in memory."""
@@ -273,7 +275,7 @@ SNS_LABEL_BYTES_MAX = 32 * 1024
 NAME_SHOWN = 100
 EXCHANGES_MAX = 20_000
 BINDINGS_MAX = 50_000
-"""Per exchange."""
+"""The maximum number of bindings per exchange."""
 BINDINGS_TOTAL_MAX = 200_000
 
 
@@ -305,8 +307,10 @@ def declare_exchange(image: MetadataImage, wanted: ExchangeDeclared) -> list[Exc
 
 
 def relabel_exchange(image: MetadataImage, name: str, before: str, label: str) -> list[ExchangeEvent]:
-    """Give an exchange another label. Raises InvalidArgument, UnknownExchange, or PreconditionFailed if the one that it
-    has is neither `before` nor the new one."""
+    """Replace an exchange's label.
+
+    Raises InvalidArgument, UnknownExchange, or PreconditionFailed if the current label is neither `before` nor `label`.
+    """
     _check_label(label, "label")
     known = _exchange(image, name, "name")
     if known.label not in (before, label):
@@ -357,8 +361,9 @@ def bind(image: MetadataImage, exchange: str, binding: Binding) -> list[Exchange
 
 
 def rebind(image: MetadataImage, exchange: str, before: Binding, binding: Binding) -> list[ExchangeEvent]:
-    """Put `binding` in the place of `before`, in one step: nothing is published between the two. Raises as ``bind``,
-    and UnknownBinding if neither is there."""
+    """Replace `before` with `binding` atomically, so that no publish falls between the two. Raises as ``bind``, and
+    UnknownBinding if neither is there.
+    """
     bindings = _exchange(image, exchange, "exchange").bindings
     if before not in bindings and binding not in bindings:
         raise UnknownBinding(f"exchange {exchange} has no such binding", field="replaced")
@@ -369,8 +374,11 @@ def rebind(image: MetadataImage, exchange: str, before: Binding, binding: Bindin
 
 
 def unbind(image: MetadataImage, exchange: str, binding: Binding) -> list[ExchangeEvent]:
-    """Remove a binding. One without a label that is not there stands for all that differ from it by their labels:
-    whoever knows nothing of labels can remove them. Raises UnknownExchange or UnknownBinding."""
+    """Remove a binding. Raises UnknownExchange or UnknownBinding.
+
+    If `binding` has no label and does not exist, all bindings that differ from it only by their label are removed. This
+    lets clients that know nothing of labels remove them.
+    """
     meant = [binding] if binding in _exchange(image, exchange, "exchange").bindings else []
     if not meant and not binding.label:
         meant = [
@@ -392,8 +400,11 @@ def _exchange(image: MetadataImage, name: str, field: str) -> ExchangeRecord:
 
 
 def check_binding(exchange: ExchangeRecord, binding: Binding) -> None:
-    """Raises InvalidArgument, also for a routing key or headers that this kind of exchange ignores: the caller probably
-    meant an exchange of another kind."""
+    """Validate a binding, and raise InvalidArgument if it is invalid.
+
+    A routing key or headers that this kind of exchange ignores are an error too, since the caller probably meant
+    another kind.
+    """
     if bool(binding.topic) == bool(binding.exchange):
         raise InvalidArgument("leads either to a topic or to an exchange", field="binding")
     for name, field in ((binding.topic, "binding.topic"), (binding.exchange, "binding.exchange")):
@@ -425,7 +436,7 @@ def _check_label(label: str, field: str) -> None:
 
 
 def check_routing_key(routing_key: str, field: str) -> None:
-    """Raises InvalidArgument if the routing key is too long."""
+    """Raise InvalidArgument if the routing key is too long."""
     size = len(routing_key.encode())
     if size > ROUTING_KEY_BYTES_MAX:
         raise InvalidArgument(f"a routing key has at most {ROUTING_KEY_BYTES_MAX} bytes, not {size}", field=field)

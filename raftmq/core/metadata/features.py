@@ -51,18 +51,18 @@ BROUGHT = {
 NEW_CLUSTER = 1
 """The version of a cluster that has just been formed. It may rise at once, as no node needs to be downgraded."""
 
-# From these versions on:
+# The first cluster version that allows each feature:
 OFFSETS_EXPIRE = 2  # coordinators may let groups without members expire
 PARKINGS_NAMED = 3  # leaders may propose commands of version 3 (``partition.commands.PARKINGS_VERSION``)
-DRAIN_SHARED = 4  # and of version 4; before, each partition's share of a drain rate is rounded up
+DRAIN_SHARED = 4  # version 4 commands; before, each partition's share of a drain rate is rounded up
 SWEEPS = 11  # leaders may propose commands of version 8: purges of queues, and releases that count as no delivery
-QUEUE_RULES = 6  # and of version 6; before, partitions apply older rules
+QUEUE_RULES = 6  # leaders may propose commands of version 6; before, partitions apply older rules
 USERS = 7  # users may sign in with a password, and have rules
 KAFKA = 7  # leaders may append batches of ``CODEC_KAFKA``, and keep members of groups that speak Kafka's protocol
 MORE_PARTITIONS = 8  # the controller may add partitions to a topic
 REWIND = 8  # coordinators may propose commands of version 4 (``consumer_groups.commands``)
 LOGOUTS = 9  # the controller may end single sessions
-UNDERSCORES = 9  # names of topics may begin with "__"; before, nodes take these for their own
+UNDERSCORES = 9  # topic names may begin with "__"; before, nodes treat such topics as internal
 OFFSETS_LEFT = 9  # coordinators may propose commands of version 5
 COMPACTION = 10  # topics may say that they are compacted, and leaders propose commands of version 7 for them
 TRANSACTIONS = 10  # there may be a topic of transactions, and with it all entries that belong to them
@@ -179,8 +179,9 @@ class Hold:
     version: int
     """The newer version."""
     rises_in_ms: int | None
-    """When the cluster version rises. None: it does not rise by itself, because of the nodes in `held_by` and
-    `away`."""
+    """When the cluster version rises. None: it does not rise automatically, because of the nodes in `held_by` and
+    `away`.
+    """
     held_by: tuple[NodeId, ...] = ()
     """Nodes whose cluster.yml leaves the raise to an operator, ascending."""
     away: tuple[NodeId, ...] = ()

@@ -1,6 +1,6 @@
 """The metadata image: the immutable state of the cluster at one version. Replaying an event returns a new image.
 
-All nodes have the same image at the same version. Readers may keep an image for any time, as it never changes.
+All nodes have the same image at the same version. Readers may keep an image indefinitely, as it never changes.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class PartitionRecord(events.PartitionAssigned):
     """A partition in the image."""
 
     move: events.MoveBegun | None = None
-    """The move that is under way."""
+    """The replica move that is in progress."""
     moves: int = 0
     """How many times the replicas have changed. 0: `replicas` are the group's initial replicas."""
     added_ms: int = 0
@@ -61,7 +61,7 @@ class PartitionRecord(events.PartitionAssigned):
 
     @property
     def replicas_after(self) -> tuple[ReplicaId, ...]:
-        """The replicas after the move that is under way."""
+        """The replicas after the move in progress completes."""
         move = self.move
         if move is None:
             return self.replicas
@@ -83,7 +83,9 @@ class TopicRecord:
 
     @property
     def replicas(self) -> int:
-        """Of each partition. Fewer than `replication_factor` after a restore to a cluster of fewer nodes."""
+        """The replicas per partition. It is below `replication_factor` after a restore to a cluster with fewer
+        nodes.
+        """
         return max((len(partition.replicas) for partition in self.partitions), default=self.replication_factor)
 
 
@@ -92,8 +94,9 @@ class OperationState(IntEnum):
 
     RUNNING = 1
     CANCELLING = 2
-    """The operation begins no further moves. Moves under way are reverted or, if they can no longer be reverted,
-    completed."""
+    """The operation begins no further moves. Moves in progress are reverted or, if they can no longer be reverted,
+    completed.
+    """
     DONE = 3
     CANCELLED = 4
 
@@ -132,7 +135,7 @@ def taken(replicas: Iterable[ReplicaId]) -> tuple[ReplicaId, ...]:
 
 
 def _fields_of(event: Event) -> dict[str, Any]:
-    """For the record that extends `event`."""
+    """Return the fields of `event`, to build the record that extends it."""
     return {field.name: getattr(event, field.name) for field in fields(event)}
 
 
@@ -197,10 +200,10 @@ class MetadataImage:
     topic_names: Mapping[int, str] = field(default_factory=_empty)
     """By topic id."""
     loads: Mapping[NodeId, Load] = field(default_factory=_empty)
-    """Of each node that has replicas, as they will be after the moves that are under way."""
+    """The load of each node that has replicas, as it will be after the moves in progress."""
     queue_groups_by_topic: Mapping[int, tuple[QueueGroupRecord, ...]] = field(default_factory=_empty)
     ways: Ways = field(default_factory=_empty)
-    """What leads to each topic and exchange."""
+    """The bindings and alternates that lead to each topic and exchange."""
     binding_count: int = 0
 
     def topic_by_id(self, topic_id: int) -> TopicRecord | None:
@@ -243,7 +246,7 @@ class MetadataImage:
         return [operation for _, operation in sorted(self.operations.items()) if not operation.is_over]
 
     def moves_of(self, operation: int) -> list[PartitionRecord]:
-        """Partitions in which a move of this operation is under way, sorted by group."""
+        """Partitions in which a move of this operation is in progress, sorted by group."""
         moving = (
             partition
             for _, partition in self.partitions()
@@ -267,7 +270,7 @@ class MetadataImage:
         )
 
     def has_removed(self, node: NodeId) -> bool:
-        """Whether the node was in the cluster, and is not, nor being added anew."""
+        """Return whether the node was removed from the cluster and is not being added again."""
         return (
             node not in self.nodes
             and any(disk.node == node for disk in self.removed)

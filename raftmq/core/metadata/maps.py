@@ -1,12 +1,12 @@
-"""Mappings that never change, from which changed ones are made without copying them, and that know what differs.
+"""Immutable mappings that share structure with the mappings derived from them, and that track which keys changed.
 
 An image has thousands of topics and bindings, an event changes one of them, and every node replays every event. So a
-changed mapping shares the bulk of its entries with the one that it was made from, and has a small dictionary of its own
-on top. That is folded into a new bulk when it has grown to about the square root of it, or when somebody goes through
-all entries anyway. Keys are in the order that a ``dict`` would have.
+changed mapping shares the bulk of its entries with its parent, and keeps its changes in a small dictionary on top.
+These are merged into a new bulk when they reach about the square root of its size, or when the mapping is iterated.
+Keys have the same order as in a ``dict``.
 
-Whoever follows images (replicas, routers) asks for the keys that differ from the mapping that it saw last, and does
-work for those only.
+Code that follows images, such as replicas and routers, gets the keys that differ from the mapping it saw last, and
+processes only those.
 """
 
 from __future__ import annotations
@@ -18,13 +18,14 @@ KeyT = TypeVar("KeyT")
 ValueT = TypeVar("ValueT")
 
 REMEMBERED = 1_000
-"""Changes in a row of which a mapping knows the keys. Then it begins anew, and its followers compare everything
-once."""
+"""The number of consecutive changes whose keys a mapping remembers. Then the history restarts, and followers compare
+all entries once.
+"""
 _ABSENT: Any = object()
 
 
 class _Change(Generic[KeyT]):
-    """The keys by which a mapping differs from the one that it was made from, and that one's change."""
+    """The keys in which a mapping differs from its parent, linked to the parent's own change."""
 
     __slots__ = ("before", "count", "keys")
 
@@ -35,8 +36,11 @@ class _Change(Generic[KeyT]):
 
 
 class SharedMap(Mapping[KeyT, ValueT]):
-    """See the module docstring. Invariant: the entries are those of `_bulk` without the keys `_gone`, then updated by
-    `_newer`. Dictionaries that two mappings share are never written to."""
+    """An immutable mapping that is cheap to copy with changes.
+
+    Invariant: the entries are those of `_bulk` without the keys `_gone`, then updated by `_newer`. Dictionaries that
+    two mappings share are never written to.
+    """
 
     __slots__ = ("_bulk", "_change", "_gone", "_length", "_newer")
 
@@ -95,8 +99,7 @@ class SharedMap(Mapping[KeyT, ValueT]):
         return after
 
     def touched_since(self, before: Mapping[KeyT, ValueT]) -> list[KeyT] | None:
-        """The keys that were set or removed on the way from `before` to this mapping, in the order in which that was
-        last done to each. None: the way is not known."""
+        """Return the keys that were set or removed since `before`, ordered by their last change, or None if unknown."""
         if not isinstance(before, SharedMap):
             return None
         keys: list[KeyT] = []
@@ -138,8 +141,10 @@ def touched(before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]) -> list
 def differences(
     before: Mapping[KeyT, ValueT], after: Mapping[KeyT, ValueT]
 ) -> list[tuple[ValueT | None, ValueT | None]]:
-    """(old, new) of each key whose value is another object `after` than `before`. None: there is no such key. It takes
-    no longer than there are differences, if one mapping was made from the other."""
+    """Return (old, new) for each key whose value is a different object in `after` than in `before`.
+
+    None stands for a missing key. If one mapping derives from the other, the cost is proportional to the differences.
+    """
     return [(before.get(key), after.get(key)) for key in changed_keys(before, after)]
 
 

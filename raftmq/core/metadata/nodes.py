@@ -59,7 +59,7 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
 
 
 def was_removed(node: NodeId) -> PreconditionFailed:
-    """What a node is told that does not belong to the cluster any more."""
+    """Return the error for a node that was removed from the cluster."""
     return PreconditionFailed(
         f"node {node} was removed from the cluster: stop it, or empty its data directory and add it anew",
         field=REMOVED_FIELD,
@@ -81,7 +81,7 @@ def _registered(image: MetadataImage, node: NodeId) -> NodeRecord:
 
 
 def check_host(host: str, field: str) -> None:
-    """Raises InvalidArgument if `host` is not a valid name or address of a node."""
+    """Raise InvalidArgument if `host` is not a valid name or address of a node."""
     if not _HOST.fullmatch(host):
         raise InvalidArgument(
             f"a host is 1 to {_TEXT_MAX} printable characters without blanks, '/', '[', ']'", field=field

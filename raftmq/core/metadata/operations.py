@@ -101,9 +101,12 @@ def add_node(
 
 
 def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int) -> list[Event]:
-    """Raises UnknownNode, AlreadyExists (the node is drained already), PreconditionFailed (no other node could take its
-    replicas, or too few nodes would stay for the controller), NotEnoughReplicas (a partition would lose its quorum
-    during the move)."""
+    """Begin to move all replicas off a node.
+
+    Raises UnknownNode, AlreadyExists (the node is drained already), PreconditionFailed (no other node could take its
+    replicas, or too few nodes would stay for the controller), or NotEnoughReplicas (a partition would lose its quorum
+    during the move).
+    """
     known = _node(image, node, "node_id")
     _refuse_busy(image, node)
     if known.leaving:
@@ -123,8 +126,10 @@ def drain_node(image: MetadataImage, node: NodeId, in_sync: InSync, wall_ms: int
 
 
 def remove_node(image: MetadataImage, node: NodeId, wall_ms: int) -> list[Event]:
-    """Raises UnknownNode, or PreconditionFailed (the node is not drained, holds replicas, or too few nodes would
-    stay)."""
+    """Remove a drained node from the cluster.
+
+    Raises UnknownNode, or PreconditionFailed (the node is not drained, holds replicas, or too few nodes would stay).
+    """
     known = _node(image, node, "node_id")
     _refuse_busy(image, node)
     if not known.leaving:
@@ -208,7 +213,7 @@ def move_replica(
 
 
 def balance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
-    """Balance the cluster, by so many moves as far as is known now. Raises PreconditionFailed if that is under way."""
+    """Begin a balance that is expected to take `moves` moves. Raises PreconditionFailed if one is in progress."""
     for running in image.running():
         if running.kind is OperationKind.BALANCE:
             raise PreconditionFailed(f"operation {running.id} balances the cluster already")
@@ -216,7 +221,7 @@ def balance(image: MetadataImage, moves: int, wall_ms: int) -> list[Event]:
 
 
 def cancel(image: MetadataImage, operation: int) -> list[Event]:
-    """Raises UnknownOperation, or PreconditionFailed (the operation has ended, or cannot be cancelled)."""
+    """Cancel an operation. Raises UnknownOperation, or PreconditionFailed if it has ended or cannot be cancelled."""
     known = image.operations.get(operation)
     if known is None:
         raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
@@ -236,7 +241,7 @@ def cancel(image: MetadataImage, operation: int) -> list[Event]:
 
 
 def next_moves(image: MetadataImage, operation: OperationRecord) -> list[Event]:
-    """Begin moves until ``MOVES_AT_ONCE`` moves of the operation are under way."""
+    """Begin moves until ``MOVES_AT_ONCE`` moves of the operation are in progress."""
     room = MOVES_AT_ONCE - len(image.moves_of(operation.id))
     return list(islice(moves_to_begin(image, operation), max(0, room)))
 
@@ -357,7 +362,7 @@ def _started(
 
 
 def check_address(peer_host: str, peer_port: int) -> None:
-    """Raises InvalidArgument if no node can have this address."""
+    """Raise InvalidArgument if no node can have this address."""
     check_host(peer_host, "peer_host")
     if not 1 <= peer_port <= _PORT_MAX:
         raise InvalidArgument(f"is {peer_port}, allowed are 1 to {_PORT_MAX}", field="peer_port")
@@ -388,7 +393,8 @@ def _held(
     image: MetadataImage, which: Callable[[ReplicaId], bool], *, is_coming_too: bool = False
 ) -> list[tuple[TopicRecord, PartitionRecord]]:
     """Partitions with a replica for which `which` is true, sorted by group. `is_coming_too`: consider also replicas
-    that a move under way is adding."""
+    that a move in progress is adding.
+    """
     return [
         (topic, partition)
         for topic, partition in sorted(image.partitions(), key=lambda pair: pair[1].group)
@@ -496,11 +502,12 @@ def _is_moot(operation: OperationRecord, disks: Collection[ReplicaId], left: Col
 
 
 def _reassigned(partition: PartitionRecord, left: frozenset[ReplicaId]) -> list[Event]:
-    """Assign the partition to the replicas that are left, and to vacant nodes. This ends a move that was under way. The
-    move counts as done if the replica that it added is left and the replica that it was to remove is not."""
+    """Assign the partition to the replicas that are left, and to vacant nodes. This ends a move that was in progress.
+    The move counts as done if the replica that it added is left and the replica that it was to remove is not.
+    """
     has_moved = len(left.intersection(partition.replicas_after)) > len(left.intersection(partition.replicas))
     before = partition.replicas_after if has_moved else partition.replicas
-    if not left.intersection(before):  # none of its replicas is left: the partition begins anew on other disks
+    if not left.intersection(before):  # no replica is left: the partition restarts on other disks
         nodes = {replica.node for replica in left}
         before = (*sorted(left), *(replica for replica in before if replica.node not in nodes))[: len(before)]
     after = tuple(replica if replica in left else ReplicaId(replica.node, VACANT) for replica in before)

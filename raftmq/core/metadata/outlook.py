@@ -1,5 +1,6 @@
-"""What an operation would do, for those who decide whether to begin it: which replicas move, how much that is, how long
-it takes, and what the nodes have before and afterwards. Pure functions."""
+"""Previews of cluster operations: which replicas would move, how much data that is, how long it would take, and what
+each node holds before and after. These are pure functions.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ MOVE_MS = 600
 
 @frozen
 class Share:
-    """What a node has of all partitions."""
+    """The replicas, leaderships and bytes that one node holds."""
 
     replicas: int
     leaders: int
@@ -54,8 +55,11 @@ def outlook(
     preferences: Mapping[GroupId, Assignment] | None = None,
     at_once: int = MOVES_AT_ONCE,
 ) -> Outlook:
-    """`bytes_per_s`: how fast one replica is copied; `at_once`: how many are copied at the same time. `preferences`: as
-    in ``BalancePlan``."""
+    """Estimate the effect and duration of `moves`.
+
+    `bytes_per_s` is how fast one replica is copied, and `at_once` is how many are copied in parallel. `preferences` is
+    as in ``BalancePlan``.
+    """
     before = {partition.group: partition.replicas for _, partition in image.partitions()}
     after = dict(before)
     for move in moves:

@@ -238,7 +238,7 @@ def plan_transfers(
 
     `leaders`: the known leaders. `in_sync`: the nodes whose replicas are in sync. A group that is missing from either
     gets no transfer. `session_ms`: the age of each node's session. `resting`: groups that get no transfer now, because
-    a transfer is under way or has just failed.
+    a transfer is in progress or has just failed.
     """
     transfers: list[Transfer] = []
     for group in sorted(image.groups):
@@ -267,8 +267,11 @@ another node can take over its vote."""
 
 @frozen
 class MembershipPlan:
-    """``target``: the next Raft configuration; None: no change now. ``waits``: what a change is waiting for; empty: no
-    change is waiting."""
+    """The next change to the controller's voters and learners.
+
+    ``target`` is the next Raft configuration, or None for no change now. ``waits`` says what a change is waiting for,
+    and is empty if none is waiting.
+    """
 
     target: Membership | None = None
     waits: str = ""

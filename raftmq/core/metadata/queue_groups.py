@@ -128,7 +128,7 @@ def first_groups(image: MetadataImage, topic: str, groups: Sequence[tuple[str, Q
 
 
 def delete_group(image: MetadataImage, topic: str, name: str) -> list[QueueGroupDeleted]:
-    """Raises UnknownTopic or UnknownQueueGroup."""
+    """Delete a queue group. Raises UnknownTopic or UnknownQueueGroup."""
     known = find(image, _topic_id(image, topic), name)
     if known is None:
         raise UnknownQueueGroup(f"topic {topic} has no queue group {name[:249]!r}", field="group")
@@ -148,12 +148,12 @@ def find(image: MetadataImage, topic_id: int, name: str) -> QueueGroupRecord | N
 
 
 def check_group_name(name: str) -> None:
-    """Raises InvalidArgument."""
+    """Raise InvalidArgument if `name` is not a valid group name."""
     check_name(name, "group", "a group")
 
 
 def check_settings(settings: QueueSettings) -> None:
-    """Raises InvalidArgument, which names the field of the request."""
+    """Validate a group's settings. Raises InvalidArgument, which names the field of the request."""
     QUEUE_GROUP_SETTINGS.check(settings, "settings.")
     QUEUE_GROUP_SETTINGS["backoff_max_ms"].check(settings.backoff_max_ms, "settings.", low=settings.backoff_first_ms)
     if not _FAIR_BY.fullmatch(settings.fair_by):
@@ -170,7 +170,7 @@ def check_settings(settings: QueueSettings) -> None:
 
 
 def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
-    """Raises InvalidArgument, UnknownTopic."""
+    """Validate the dead-letter topic. Raises InvalidArgument or UnknownTopic."""
     name, field = request.settings.dead_letter_topic, "settings.dead_letter_topic"
     if not name:
         if request.settings.dead_letter_remove and not request.settings.dead_letter_exchange:

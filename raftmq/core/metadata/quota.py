@@ -57,8 +57,9 @@ def replay_quota(quotas: Quotas, event: QuotaEvent) -> Quotas:
 
 
 def set_quota(image: MetadataImage, quota: ClientQuotaSet) -> Sequence[QuotaEvent]:
-    """Raises InvalidArgument, which names the field of ``raftmq.v1.SetQuotaRequest``, or PreconditionFailed if there
-    are `QUOTAS_MAX` quotas already."""
+    """Set a client's quota. Raises InvalidArgument, which names the field of ``raftmq.v1.SetQuotaRequest``, or
+    PreconditionFailed if there are `QUOTAS_MAX` quotas already.
+    """
     if quota.client_id != DEFAULT and not is_client_id(quota.client_id):
         raise InvalidArgument("a client id has 1 to 128 printable characters, no blanks", field="quota.client_id")
     for name in ("produce_bytes_per_s", "fetch_bytes_per_s", "requests_per_s"):
@@ -70,7 +71,7 @@ def set_quota(image: MetadataImage, quota: ClientQuotaSet) -> Sequence[QuotaEven
 
 
 def delete_quota(image: MetadataImage, client_id: str) -> Sequence[QuotaEvent]:
-    """Raises NotFound."""
+    """Delete a client's quota. Raises NotFound."""
     if client_id not in image.quotas:
         raise NotFound(f"there is no quota of {client_id[:128]!r}", field="client_id")
     return [ClientQuotaDeleted(client_id)]

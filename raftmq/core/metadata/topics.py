@@ -39,7 +39,9 @@ GROUPS_TOPIC = "__groups"
 """The internal topic that stores the state of consumer groups. A group's name hashes to a partition of this topic, and
 the leader of that partition is the group's coordinator."""
 TRANSACTIONS_TOPIC = "__raftmq_transactions"
-"""The same for transactions, by their ids. Users may have a topic of any name that does not begin with "__raftmq"."""
+"""The internal topic for transactions, partitioned by transactional id. Topic names that begin with "__raftmq" are
+reserved.
+"""
 INTERNAL_TOPICS = {TopicKind.CONSUMER_GROUPS: GROUPS_TOPIC, TopicKind.TRANSACTIONS: TRANSACTIONS_TOPIC}
 INTERNAL_PARTITIONS = 8
 _INTERNAL_BATCH_BYTES = 1024 * 1024
@@ -253,7 +255,7 @@ def with_defaults(
 
 
 def _check_cleanup(settings: TopicSettings) -> None:
-    """Raises InvalidArgument for settings that contradict each other."""
+    """Raise InvalidArgument for settings that contradict each other."""
     if 0 < settings.max_compaction_lag_ms < settings.min_compaction_lag_ms:
         least = TOPIC_SETTINGS["min_compaction_lag_ms"].text(settings.min_compaction_lag_ms)
         raise InvalidArgument(
@@ -283,8 +285,9 @@ def topic_of_users(image: MetadataImage, name: str) -> TopicRecord:
 
 
 def _check_total(image: MetadataImage, more: int, policy: TopicPolicy) -> None:
-    """Raises PreconditionFailed if the cluster would have too many partitions. They are limited because every replica
-    takes memory and heartbeats on its node, even when it is not used."""
+    """Raise PreconditionFailed if the cluster would have too many partitions. They are limited because every replica
+    takes memory and heartbeats on its node, even when it is not used.
+    """
     present = len(image.groups)
     if present + more > policy.partitions_total_max:
         raise PreconditionFailed(

@@ -26,13 +26,14 @@ KEYS_MAX = 20_000
 KEYS_OF_USER_MAX = 10
 SECRET_BYTES = 32
 ITERATIONS_MAX = 65_536
-"""A node computes so many where a program sends a password instead of a proof."""
+"""The maximum iteration count. A node must compute these itself when a client sends a password instead of a proof."""
 SALT_BYTES = range(8, 65)
 ENDED_MAX = 100
-"""Sessions that one user has ended, and that have not expired. Of more, those that expire first are forgotten, and all
-of this user that expire before the rest count as ended."""
+"""The maximum number of unexpired logouts remembered per user. Beyond it, those that expire first are forgotten, and
+every session of the user that expires before the remaining ones counts as ended.
+"""
 CLOCK_SKEW_S = 3_600
-"""Ended sessions are remembered for longer than they would last: clocks of nodes differ."""
+"""Ended sessions are remembered this long past their expiry, because the clocks of nodes differ."""
 _NAME = re.compile(r"[A-Za-z0-9._@+-]{1,128}")
 
 
@@ -73,7 +74,7 @@ class SessionEnded:
 
 @frozen
 class AccessKeyMade:
-    """The image keeps this event as the key's record. Its user need not have a password."""
+    """An access key was created. The image keeps this event as the key's record. Its user need not have a password."""
 
     key_id: str
     user: str
@@ -99,14 +100,14 @@ class Users:
     newest_version: int = 0
     """The highest version that any user has had."""
     secret: bytes = field(default=b"", repr=False)
-    """Empty: it was not needed yet."""
+    """The cluster secret. It is empty until it is first needed."""
     ended: Mapping[str, tuple[int, ...]] = field(default_factory=lambda: MappingProxyType({}))
-    """When the sessions would have expired that their users have ended, ascending, by user."""
+    """The expiry times of each user's ended sessions, ascending."""
     keys: Mapping[str, AccessKeyMade] = field(default_factory=lambda: MappingProxyType({}))
     """By id."""
 
     def names(self) -> list[str]:
-        """Of all who have a password or an access key, sorted."""
+        """Return the sorted names of all users with a password or an access key."""
         return sorted({*self.by_name, *(key.user for key in self.keys.values())})
 
     def keys_of(self, name: str) -> list[str]:
@@ -114,7 +115,7 @@ class Users:
         return sorted(key.key_id for key in self.keys.values() if key.user == name)
 
     def version(self, name: str) -> int:
-        """0 if there is no such user."""
+        """Return the user's version, or 0 if there is no such user."""
         found = self.by_name.get(name)
         return 0 if found is None else found.version
 
@@ -185,14 +186,16 @@ def set_user(
 
 
 def delete_user(image: MetadataImage, name: str) -> Sequence[UserEvent]:
-    """Raises NotFound."""
+    """Delete a user's password and access keys. Raises NotFound."""
     if name not in image.users.by_name and not image.users.keys_of(name):
         raise NotFound(f"there is no user {name[:128]!r}", field="name")
     return [UserDeleted(name)]
 
 
 def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
-    """`key`: with a random id. Raises InvalidArgument, and PreconditionFailed if there are too many."""
+    """Add an access key, whose id must be random. Raises InvalidArgument, or PreconditionFailed if there are too
+    many.
+    """
     check_name(key.user, "user")
     if key.key_id in image.users.keys:
         return []  # ids are random: this is the same request once more
@@ -204,14 +207,14 @@ def make_key(image: MetadataImage, key: AccessKeyMade) -> Sequence[UserEvent]:
 
 
 def withdraw_key(image: MetadataImage, key_id: str) -> Sequence[UserEvent]:
-    """Raises NotFound, which does not repeat the id: somebody may have given the secret in its place."""
+    """Revoke an access key. Raises NotFound without quoting the id, in case the caller passed the secret instead."""
     if key_id not in image.users.keys:
         raise NotFound("there is no access key of this id", field="key_id")
     return [AccessKeyWithdrawn(key_id)]
 
 
 def end_session(image: MetadataImage, name: str, expires_s: int, now_s: int) -> Sequence[UserEvent]:
-    """`now_s`: seconds since 1970."""
+    """Record a logout. `now_s` is in seconds since the Unix epoch."""
     return [] if image.users.has_ended(name, expires_s) else [SessionEnded(name, expires_s, now_s)]
 
 
@@ -220,7 +223,7 @@ def set_secret(image: MetadataImage, secret: bytes) -> Sequence[UserEvent]:
 
 
 def check_name(name: str, where: str) -> None:
-    """Raises InvalidArgument, which names the field `where`."""
+    """Validate a user name. Raises InvalidArgument, which names the field `where`."""
     if not _NAME.fullmatch(name):
         raise InvalidArgument("a user's name has 1 to 128 of a-z, A-Z, 0-9 and '._@+-'", field=where)
 

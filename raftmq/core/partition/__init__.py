@@ -1,1 +1,1 @@
-"""The state of one partition, pure: producers, log start and clocks, replayed from its committed log."""
+"""The deterministic state machine of a partition: producers, transactions, queue groups and log bounds."""

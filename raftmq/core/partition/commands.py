@@ -1,7 +1,8 @@
-"""Commands of a partition: bodies of its COMMAND entries. Frozen per version; a new command needs a new version.
+"""The commands of a partition, which are the bodies of its COMMAND entries.
 
-Commands carry no offsets that a leader has given away, so they are requests: what becomes of one is decided when it is
-applied, by every replica alike.
+The format of each version must never change, so a new command needs a new version. Unlike a batch, a command has no
+offsets assigned to it when it is proposed. Its outcome can therefore be decided when it is applied, and every replica
+reaches the same one.
 """
 
 from __future__ import annotations
@@ -29,55 +30,56 @@ from raftmq.core.records.state import PoisonEntry, parse_strictly
 from raftmq.internal.v1 import storage_pb2
 
 VERSION = 1
-"""Of ticks, trims and windows."""
+"""The version of tick, trim and window commands."""
 QUEUE_VERSION = 2
-"""Of what is asked of queue groups."""
+"""The first version of queue commands."""
 PARKINGS_VERSION = 3
-"""The same, where it tells which parking of a record a copy was made of."""
+"""Queue commands that say when each dead-lettered record was parked."""
 SHARES_VERSION = 4
-"""The same, where a drain rate is one of several partitions together."""
+"""Queue commands with a drain rate that several partitions share."""
 DEPTHS_VERSION = 5
-"""The same, where a group that has too much before it loses some of it."""
+"""Queue commands that drop records from a group that exceeds its depth limit."""
 RULES_VERSION = 6
-"""The same, where a group is told to go by newer rules (``queues.settings.RULES``)."""
+"""Queue commands that switch a group to newer rules (``queues.settings.RULES``)."""
 RESERVE_VERSION = 7
-"""The same, where messages are acknowledged in transactions, or offsets have none because of transactions."""
+"""Queue commands that acknowledge messages in a transaction, or hide transaction markers and aborted records."""
 COMPACT_COMMAND_VERSION = 7
-"""Of a fold. Leaders may propose it from cluster version ``metadata.features.COMPACTION`` on."""
+"""The version of `CompactCommand`. Leaders may propose it from cluster version ``metadata.features.COMPACTION`` on."""
 SWEEP_VERSION = 8
-"""Of what is asked of queue groups, where records are swept, released undelivered, granted in runs or given deadlines
-of their own, or a group gets settings that came with that. From ``metadata.features.SWEEPS`` on."""
+"""Queue commands that sweep records, release them undelivered, grant them in runs or give them their own deadlines, and
+the group settings that came with these features. Allowed from ``metadata.features.SWEEPS`` on.
+"""
 TIMED_VERSION = 9
-"""The same, where a group is told to keep the times of first deliveries. From ``features.FIRST_DELIVERIES`` on."""
+"""Queue commands that make a group record first delivery times. Allowed from ``features.FIRST_DELIVERIES`` on."""
 NEWEST_VERSION = TIMED_VERSION
 
 
 @frozen
 class TickCommand:
-    """Time passes without records; the entry's own stamps say how much. Proposed only when something is due."""
+    """Advances time to the entry's timestamps without appending records. It is proposed only when something is due."""
 
 
 @frozen
 class TrimCommand:
-    """Records before `log_start_offset` can no longer be read; entries before `raft_start` are not needed any more."""
+    """Trims the log: records before `log_start_offset` become unreadable, and entries before `raft_start` may go."""
 
     log_start_offset: Offset
     raft_start: LogIndex = LogIndex(0)
-    """Never above the entry that holds `log_start_offset`; 0: as before."""
+    """This is never above the entry that holds `log_start_offset`. 0 leaves the Raft start unchanged."""
     makes_room: bool = False
-    """The batch behind it needs the room: it does not wait until queue groups know what goes."""
+    """The trim frees space for the next batch, so it does not wait until queue groups have enqueued the records."""
 
 
 @frozen
 class WindowCommand:
-    """Message ids are remembered so long from here on."""
+    """Sets the deduplication window for message ids, from this entry on."""
 
     window: Window
 
 
 @frozen
 class CompactionPoint:
-    """A fold up to `before`, proposed at `wall_ms` by the log's clock."""
+    """Records that compaction up to `before` was proposed at `wall_ms`, by the log's clock."""
 
     before: Offset
     wall_ms: int
@@ -85,23 +87,26 @@ class CompactionPoint:
 
 @frozen
 class CompactCommand:
-    """Of the records before `before` no more than the newest of each key is needed from here on, and of those before
-    `deletions_before` no deletions. What replicas make of it, and when: ``partition.compaction``."""
+    """Sets the compaction target.
+
+    Before offset `before`, only the latest value per key must be kept. Before `deletions_before`, tombstones may be
+    removed too. ``partition.compaction`` describes how and when replicas reach the target.
+    """
 
     before: Offset
     index: LogIndex
-    """The entry that holds `before`: those before it may leave the log."""
+    """The index of the entry that holds `before`. Earlier entries may leave the log."""
     deletions_before: Offset = Offset(0)
     """At most `before`."""
     points: tuple[CompactionPoint, ...] = ()
-    """Ascending."""
+    """Earlier targets and their times, in ascending order of offset."""
 
 
 PartitionCommand = TickCommand | TrimCommand | WindowCommand | CompactCommand | QueueCommand
 
 
 def version_of(command: PartitionCommand) -> int:
-    """The one version in which `command` may be proposed, once the cluster version allows it."""
+    """Return the only version in which `command` may be proposed, once the cluster version allows it."""
     if isinstance(command, CompactCommand):
         return COMPACT_COMMAND_VERSION
     if not isinstance(command, QueueCommand):
@@ -136,7 +141,7 @@ def _version_of_op(op: QueueOp) -> int:
 
 
 def encode(command: PartitionCommand) -> bytes:
-    """The body of `command`, of the version that ``version_of`` says."""
+    """Encode `command` as an entry body of version ``version_of(command)``."""
     match command:
         case TickCommand():
             message = storage_pb2.PartitionCommand(tick=storage_pb2.TickCommand())
@@ -152,7 +157,7 @@ def encode(command: PartitionCommand) -> bytes:
 
 
 def decode(body: bytes, version: int) -> PartitionCommand:
-    """The command in an entry's body. Raises PoisonEntry where this version does not understand all of it."""
+    """Decode an entry's body. Raises PoisonEntry if this release does not understand all of it."""
     if not VERSION <= version <= NEWEST_VERSION:
         raise PoisonEntry(
             f"a command of version {version}; this node understands {NEWEST_VERSION} and must be upgraded"
@@ -171,7 +176,7 @@ def decode(body: bytes, version: int) -> PartitionCommand:
 
 
 def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
-    """Raises ValueError."""
+    """Convert a message to its command. Raises ValueError if it is invalid."""
     match message.WhichOneof("command"):
         case "tick":
             return TickCommand()
@@ -190,7 +195,7 @@ def _read(message: storage_pb2.PartitionCommand) -> PartitionCommand:
 
 
 def checked_compact_command(target: CompactCommand) -> CompactCommand:
-    """`target`. Raises ValueError where it contradicts itself."""
+    """Return `target`, or raise ValueError if its fields contradict each other."""
     offsets = [point.before for point in target.points]
     if not target.index or target.deletions_before > target.before or offsets != sorted({*offsets}):
         raise ValueError(f"a fold that cannot be: {target}")

@@ -1,11 +1,11 @@
-"""The state machine of a partition: what its committed log, applied in order, amounts to.
+"""The state machine of a partition, which derives its state by applying the committed log in order.
 
     committed entries ──apply──> producers, message ids, log start, clocks ──take_rows──> derived rows
                                                ^
                                                └──restore── derived rows of an earlier run
 
 Every replica that has applied the same entries has the same state. No clock is read: both clocks come out of the
-entries, stamped by the leader. Records themselves are not looked at; they *are* the log.
+entries, stamped by the leader. Records are never read here; they stay in the log.
 """
 
 from __future__ import annotations
@@ -64,12 +64,12 @@ _MESSAGE_ID_KEY = struct.Struct(">Q")
 _OFFSET_KEY = struct.Struct(">Q")
 
 StateRow = tuple[StateKind, bytes, bytes | None]
-"""A derived row; None: the row is gone."""
+"""A row of derived state. The value None deletes the row."""
 
 
 @frozen
 class _Batch:
-    """A batch of the log as the tables see it (``producers.SentBatch``)."""
+    """The fields of a logged batch that the producer and message id tables need (``producers.SentBatch``)."""
 
     producer_id: ProducerId
     producer_epoch: int
@@ -83,13 +83,13 @@ class _Batch:
 
 
 class PartitionMachine(StateMachine):
-    """Derived state of one replica of a partition.
+    """The derived state of one replica of a partition.
 
-    The host applies committed entries in order, each exactly once. It may hand out derived rows (`take_rows`) as seldom
-    as it likes: whatever is not on disk is replayed from the log, so they need no sync and must never be
-    written ahead of the entries they come from.
+    The caller applies committed entries in order, each exactly once. It may persist derived rows (`take_rows`) as
+    rarely as it likes, because whatever is missing on disk is replayed from the log. So rows need no fsync, but they
+    must never be written ahead of the entries that they derive from.
 
-    PoisonEntry from `apply` means that the partition must stop on this node. The state is as it was before.
+    If `apply` raises PoisonEntry, the state is unchanged and the partition must stop on this node.
     """
 
     def __init__(self, producer_expiry_ms: int = EXPIRY_MS) -> None:
@@ -99,15 +99,15 @@ class PartitionMachine(StateMachine):
         self.transactions = Transactions()
         self.queues = Queues()
         self.compaction_target: CompactCommand | None = None
-        """How far the log is to be compacted (``partition.compaction``). None: it never was."""
+        """The compaction target (``partition.compaction``), or None if none was ever set."""
         self.prioritized_below = 0
         """The end of the newest batch with a priority that this process has applied. A hint for leaders of queues, and
         no part of the state: it is not stored, and decides nothing."""
         self._dirty: set[ProducerId] = set()
         self._dirty_ids: dict[int, NamedBatch | None] = {}
-        """By their number; None: forgotten."""
+        """Changed message ids by number. None marks an id that was forgotten."""
         self._dirty_aborted: dict[Offset, Aborted | None] = {}
-        """By where their end stands; None: forgotten."""
+        """Changed aborted transactions by marker offset. None marks one that was forgotten."""
         self._taken_index = LogIndex(0)
 
     @property
@@ -116,7 +116,9 @@ class PartitionMachine(StateMachine):
 
     @property
     def whole_from(self) -> Offset:
-        """Queue groups begin here at the earliest, as they read no base."""
+        """The earliest offset at which a queue group can start, since queue groups do not read the compacted
+        segment.
+        """
         return (
             self.log_start_offset
             if self.compaction_target is None
@@ -124,8 +126,10 @@ class PartitionMachine(StateMachine):
         )
 
     def log_begins(self, offset: Offset) -> None:
-        """The log of this replica begins at `offset`, since it is compacted: transactions that ended before need not be
-        known any more. Others are, as ever, for as long as they can be read."""
+        """Record that compaction has moved the start of this replica's log to `offset`.
+
+        Aborted transactions that ended before it are forgotten. The others are kept for as long as they can be read.
+        """
         self._forget_aborted(offset)
 
     def _restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
@@ -156,8 +160,10 @@ class PartitionMachine(StateMachine):
         self.queues.restore(queues, Now(self.log_tick, self.wall_ms))
 
     def apply(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
-        """Apply a committed entry (its payload is not needed). Returns what the ops of queue groups in it are answered,
-        one for each. Raises PoisonEntry; nothing has changed then."""
+        """Apply a committed entry, whose payload is not needed, and return one result for each queue op in it.
+
+        If this raises PoisonEntry, nothing has changed.
+        """
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         self._check(entry)
         answers: tuple[QueueAnswer, ...] = ()
@@ -178,7 +184,7 @@ class PartitionMachine(StateMachine):
         return answers
 
     def take_rows(self) -> list[StateRow]:
-        """Rows that changed since the last call, in order of (kind, key); to be written in one batch."""
+        """Return the rows that changed since the last call, sorted by (kind, key). Write them in one batch."""
         if self._taken_index == self.applied_index:
             return []
         self._taken_index = self.applied_index
@@ -198,7 +204,7 @@ class PartitionMachine(StateMachine):
         return rows + self.queues.take_rows()
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Everything that there is, in order of (kind, key): what ``restore`` needs to come to this very state."""
+        """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
         producers = sorted(self.producers, key=lambda item: item[0])
         return [
             self._applied_row(),
@@ -238,7 +244,7 @@ class PartitionMachine(StateMachine):
         )
 
     def _check(self, entry: LogEntry) -> None:
-        """What holds for every entry that an honest leader made."""
+        """Check the invariants that hold for every entry from a correct leader."""
         if entry.base_offset != self.next_offset:
             raise poison(entry, f"begins at offset {entry.base_offset}, the next one is {self.next_offset}")
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
@@ -276,7 +282,7 @@ class PartitionMachine(StateMachine):
         return ()
 
     def _check_verdicts(self, entry: LogEntry) -> tuple[Settle, ...]:
-        """The verdicts that are one entry with its batch: the leader has made sure that they count."""
+        """Return the settlements that share an entry with its batch. The leader has made sure that they are valid."""
         try:
             settles = read_settles(entry.inline)
         except ValueError as error:
@@ -287,7 +293,7 @@ class PartitionMachine(StateMachine):
         return settles
 
     def _remember(self, batch: _Batch, entry: LogEntry) -> None:
-        """Assert the decision on a batch that says who sent it, before anything changes; then remember it."""
+        """Assert the leader's decision on a batch with a producer or message id before any change, then remember it."""
         try:
             original = None
             if batch.message_id:
@@ -311,7 +317,7 @@ class PartitionMachine(StateMachine):
             self.transactions.wrote(batch.transaction, entry.base_offset)
 
     def _remember_records(self, batch: _Batch, entry: LogEntry) -> None:
-        """The same for a batch with an id for each record: the leader has left out those that were known."""
+        """Like `_remember`, for a batch with an id per record. The leader has left out the duplicates."""
         try:
             ids = read_record_ids(entry.inline, entry.count)
         except ValueError as error:
@@ -326,7 +332,9 @@ class PartitionMachine(StateMachine):
             self._dirty_ids[remembered.number] = remembered
 
     def _end_transaction(self, marker: _Batch, entry: LogEntry) -> None:
-        """Nothing changes if the partition knows this end already: a leader does not append it twice."""
+        """Apply a transaction marker. A leader never appends one twice, so a known marker raises and changes
+        nothing.
+        """
         producer_id, epoch, number = marker.transaction, marker.producer_epoch, marker.first_sequence
         state = self.producers.get(producer_id, entry.log_tick)
         if knows_end(state, epoch, number=number):
@@ -338,8 +346,10 @@ class PartitionMachine(StateMachine):
             self._dirty_aborted[aborted.marker] = aborted
 
     def _joins(self, log_tick: int, op: Reserve) -> bool:
-        """Messages of a queue are acknowledged in a producer's transaction, which is open here from now on. False: it
-        has ended, or the one before has not."""
+        """Open the producer's transaction in this partition, so that queue messages can be acknowledged in it.
+
+        Return False if the transaction has ended, or if the previous one has not.
+        """
         state = self.producers.get(op.producer_id, log_tick)
         try:
             state = joined(state, op.producer_id, op.producer_epoch, log_tick)
@@ -354,7 +364,7 @@ class PartitionMachine(StateMachine):
             self._dirty_ids[gone.number] = None
 
     def _apply_command(self, entry: LogEntry) -> tuple[QueueAnswer, ...]:
-        """A command is a request: what becomes of it is decided here, by every replica alike."""
+        """Apply a command. Its outcome is decided here, identically on every replica."""
         try:
             command = commands.decode(entry.inline, entry.version)
         except PoisonEntry as error:
@@ -370,7 +380,7 @@ class PartitionMachine(StateMachine):
             case commands.TrimCommand(offset, index, makes_room):
                 self._trim(offset, LogIndex(min(index, entry.index)), now, makes_room=makes_room)
             case commands.WindowCommand(window):
-                # What the window so far has forgotten stays forgotten under a wider one.
+                # Ids that have left the old window stay forgotten under a wider one.
                 self._forget_ids(entry.log_tick)
                 self.message_ids.window = window
             case CompactCommand():
@@ -385,12 +395,12 @@ class PartitionMachine(StateMachine):
         return self.queues.bound(min(stable, self.queues.done_below())) if self.queues else stable
 
     def _trim(self, offset: Offset, index: LogIndex, now: Now, *, makes_room: bool) -> None:
-        """It never takes a start back, nor past what is committed, nor what a queue or an open transaction needs."""
+        """Advance the log start, but not past the committed end or what a queue group or open transaction needs."""
         asked, stable = min(offset, self.next_offset), self.last_stable_offset
         wanted = max(self.log_start_offset, min(asked, stable))
         start = self.queues.trim(wanted, now, makes_room=makes_room) if self.queues else wanted
         self.log_start_offset = max(self.log_start_offset, start)
-        if start >= wanted and asked <= stable:  # else the entries before it hold what can still be read
+        if start >= wanted and asked <= stable:  # otherwise earlier entries still hold readable records
             self.raft_start = max(self.raft_start, index)
         self._forget_aborted(self.log_start_offset)
 

@@ -1,21 +1,22 @@
-"""What a partition remembers of the message ids of clients without a producer id, and what follows for the next batch.
+"""Deduplication by message id, for clients that have no producer id.
 
-A client that keeps no state of its own (a shell command, a function that is run anew for every event) gives its batch
-an id of its choice. While the id is in the window, the same batch again is a duplicate and is answered with where it
-went the first time. The window is bounded twice::
+A stateless client, such as a shell command or a serverless function, gives its batch an id of its choice. While the id
+is in the window, a resent batch is a duplicate, and the response gives the position of the original. The window is
+bounded by count and by age::
 
     ids        | a | b | c | d | e | f | g |        the newest at the right, numbered in this order
     by count           `--- newest `count` ---'
     by age         `-- of the last `age_ms` --'     both must hold: here c to g are remembered
 
-Age is *log tick*, milliseconds of led time, so that a retry is not too late because there was no leader. The window
-itself comes out of the log too (``commands.WindowCommand``): all replicas agree on it at every entry.
+Age is measured in *log ticks*, the milliseconds during which the partition had a leader, so a time without a leader
+cannot make a retry too late. The window itself is set through the log (``commands.WindowCommand``), so all replicas
+agree on it at every entry.
 
-As with sequences, the leader decides when it proposes, over the applied table and its own uncommitted batches, and
-every replica asserts the same decision when it applies.
+As with producer sequences, the leader decides when it proposes a batch, using the applied table and its own uncommitted
+batches. Every replica asserts the same decision when it applies the batch.
 
-A batch may instead have an id for each record (``records.named``). Each is remembered as a batch of one record, in the
-same window. For these the content is not compared: the first record under an id wins, and later ones are left out.
+A batch may instead have an id for each record (``records.named``). Each of these is remembered in the same window, as a
+batch of one record. Their content is not compared: the first record with an id wins, and later ones are left out.
 """
 
 from __future__ import annotations
@@ -42,21 +43,21 @@ from raftmq.internal.v1 import storage_pb2
 
 @frozen
 class Window:
-    """How long ids are remembered."""
+    """The deduplication window, which limits how many message ids are remembered and for how long."""
 
     count: int
-    """At most so many, the newest."""
+    """Only this many of the newest ids are remembered."""
     age_ms: int
-    """And for so many milliseconds of log tick."""
+    """An id is remembered for at most this many milliseconds of log ticks."""
 
 
 DEFAULT_WINDOW = Window(10_000, 10 * 60 * 1000)
-"""Until the log says otherwise. Frozen: replicas of different versions must decide alike."""
+"""The window until the log sets another. Never change it: replicas of different versions must decide alike."""
 
 
 @frozen
 class NamedBatch:
-    """A batch as it is remembered."""
+    """What the partition remembers about a batch with a message id."""
 
     number: int
     """How many ids the partition had remembered before it."""
@@ -109,8 +110,10 @@ class NamedBatch:
 
 
 def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
-    """`known`, the original of `batch`. Raises InvalidArgument where the id was another batch's: to answer that with a
-    receipt would lose records."""
+    """Return `known` as the original of `batch`.
+
+    Raises InvalidArgument if the id belongs to a different batch, because reporting a duplicate would lose records.
+    """
     if (known.count, known.crc) != (batch.count, batch.crc):
         raise InvalidArgument(
             f"message id {batch.message_id!r} was another batch before: {known.count} records with CRC-32C "
@@ -121,15 +124,16 @@ def same_batch(known: NamedBatch, batch: SentBatch) -> NamedBatch:
 
 
 class MessageIdTable:
-    """The ids of a partition, as applied."""
+    """The message ids that a partition remembers, as of the last applied entry."""
 
     def __init__(self, window: Window = DEFAULT_WINDOW, total: int = 0, batches: Iterable[NamedBatch] = ()) -> None:
         self.window = window
         self.total = total
         """Ids ever remembered: the number that the next one gets."""
         self._order = deque(sorted(batches, key=lambda batch: batch.number))
-        """By number, which is the order of their log ticks too. A dict finds its first item only behind all that were
-        deleted."""
+        """The batches in order of number, and so of log tick. A dict would be slow here, because it finds its first
+        item only after skipping all deleted ones.
+        """
         self._batches = {batch.message_id: batch for batch in self._order}
 
     def __len__(self) -> int:
@@ -140,25 +144,25 @@ class MessageIdTable:
         return iter(self._order)
 
     def get(self, message_id: str) -> NamedBatch | None:
-        """Whether it still counts is for the caller to see."""
+        """Return the batch with this id. The caller must check whether it is still in the window."""
         return self._batches.get(message_id)
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
-        """The original of `batch` as it counts at `log_tick`; None: it is new. Raises InvalidArgument."""
+        """Return the original of `batch` at `log_tick`, or None if it is new. Raises InvalidArgument if they differ."""
         known = self.original(batch.message_id, log_tick)
         return None if known is None else same_batch(known, batch)
 
     def original(self, message_id: str, log_tick: int) -> NamedBatch | None:
-        """What came first under this id, if that counts at `log_tick`."""
+        """Return the first batch with this id, if it is in the window at `log_tick`."""
         known = self._batches.get(message_id)
         return known if known is not None and self._counts(known, log_tick) else None
 
     def remember(self, batch: SentBatch, placement: LogPosition) -> NamedBatch:
-        """`batch`, which is new, was appended."""
+        """Remember the id of a new batch that was appended."""
         return self._add(NamedBatch.of(self.total, batch, placement))
 
     def remember_records(self, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
-        """Records with these ids, which are new, were appended."""
+        """Remember the ids of new records that were appended."""
         return [self._add(named) for named in NamedBatch.of_records(self.total, ids, placement)]
 
     def _add(self, named: NamedBatch) -> NamedBatch:
@@ -169,7 +173,7 @@ class MessageIdTable:
         return named
 
     def forget(self, log_tick: int) -> list[NamedBatch]:
-        """Forget what no longer counts at `log_tick`; returns it."""
+        """Forget and return the batches that are outside the window at `log_tick`."""
         gone: list[NamedBatch] = []
         while self._order and not self._counts(self._order[0], log_tick):
             gone.append(self._batches.pop(self._order.popleft().message_id))
@@ -181,8 +185,10 @@ class MessageIdTable:
 
 
 class MessageIdOverlay:
-    """Uncommitted batches and windows of one leader in one term, over the applied `table`: decisions come out as if
-    everything had been applied. The caller's contract is that of ``producers.ProducerOverlay``.
+    """A leader's uncommitted message ids and windows of one term, layered over the applied `table`.
+
+    Decisions come out as if everything had been applied. The caller's contract is that of
+    ``producers.ProducerOverlay``.
     """
 
     def __init__(self, table: MessageIdTable) -> None:
@@ -190,19 +196,19 @@ class MessageIdOverlay:
         self._batches: dict[str, NamedBatch] = {}
         self._noted: deque[tuple[LogIndex, NamedBatch | Window]] = deque()
         self._window: Window | None = None
-        """The newest one noted."""
+        """The most recently proposed window."""
         self._next = 0
-        """The number after the newest one noted."""
+        """The number that follows the most recently proposed id."""
         self._floor = 0
         """Numbers below it were forgotten under a window that has been replaced since."""
 
     def __len__(self) -> int:
-        """Batches and windows noted and not yet applied."""
+        """Return the number of batches and windows that are proposed but not yet applied."""
         return len(self._noted)
 
     @property
     def window(self) -> Window:
-        """As of everything noted."""
+        """The window that applies once everything proposed is applied."""
         return self._table.window if self._window is None else self._window
 
     def find(self, batch: SentBatch, log_tick: int) -> NamedBatch | None:
@@ -229,7 +235,7 @@ class MessageIdOverlay:
         self._next = named[-1].number + 1
 
     def note_window(self, window: Window, index: LogIndex, log_tick: int) -> None:
-        """`window` has been proposed. What the one before has forgotten by then stays forgotten under a wider one."""
+        """Record a proposed window. Ids that have left the previous window by then stay forgotten under a wider one."""
         for batch in (*self._table, *self._batches.values()):
             if not self._counts(batch, log_tick):
                 self._floor = max(self._floor, batch.number + 1)
@@ -237,7 +243,7 @@ class MessageIdOverlay:
         self._note(index, window)
 
     def applied(self, index: LogIndex) -> None:
-        """The table has been given every entry up to `index`: drop what it knows by itself now."""
+        """Drop the entries up to `index`, which the table has now applied."""
         while self._noted and self._noted[0][0] <= index:
             _, noted = self._noted.popleft()
             if isinstance(noted, NamedBatch) and self._batches.get(noted.message_id) is noted:
@@ -258,7 +264,7 @@ class MessageIdOverlay:
 
 
 class Overlay:
-    """Both overlays as one, with the contract of ``ProducerOverlay``."""
+    """The producer overlay and the message id overlay combined, with the contract of ``ProducerOverlay``."""
 
     def __init__(self, producers: ProducerTable, message_ids: MessageIdTable) -> None:
         self._producers = ProducerOverlay(producers)
@@ -266,11 +272,11 @@ class Overlay:
 
     @property
     def window(self) -> Window:
-        """How long message ids will be remembered once everything noted is applied."""
+        """How long message ids will be remembered once everything proposed is applied."""
         return self._message_ids.window
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
-        """What to do with `batch` in an entry of `log_tick`. Raises as ``producers.decide``."""
+        """Decide on `batch` for an entry stamped `log_tick`. Raises the same errors as ``producers.decide``."""
         if batch.message_id:
             original = self._message_ids.find(batch, log_tick)
             if original is not None:
@@ -285,7 +291,7 @@ class Overlay:
         self._producers.note(batch, placement)
 
     def originals(self, ids: Sequence[str], log_tick: int) -> list[NamedBatch | None]:
-        """For each of `ids` what came first under it, as it counts in an entry of `log_tick`."""
+        """Return the original of each id, or None for a new one, as seen by an entry stamped `log_tick`."""
         return [self._message_ids.original(record_id, log_tick) for record_id in ids]
 
     def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:

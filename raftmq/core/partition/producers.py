@@ -1,7 +1,7 @@
-"""What a partition remembers of its idempotent producers, and what follows from it for the next batch.
+"""Sequence checks and deduplication for idempotent producers.
 
-Per producer: its epoch, and its last 64 batches. A batch is accepted when its sequence follows the last one's; a batch
-in the window is a duplicate and is answered with where it went the first time::
+A partition remembers the epoch and the last 64 batches of each producer. It accepts a batch whose sequence follows that
+of the last one. A batch in the window is a duplicate, and the response gives the position of the original::
 
     sequence      0        10        25            40
     window        |  batch  |  batch  |    batch    |
@@ -33,13 +33,16 @@ WINDOW = 64
 """Batches remembered per producer: more than a client may have in flight, so that any retry finds its original."""
 
 EXPIRY_MS = 24 * 60 * 60 * 1000
-"""A producer is forgotten after so much log time without a batch. Must be later than any client's delivery timeout:
-a batch that is still being retried must find its original."""
+"""A producer is forgotten after this much log time without a batch. It must exceed every client's delivery timeout, so
+that a batch that is still being retried finds its original.
+"""
 
 
 class SentBatch(Protocol):
-    """What a decision needs of a batch (``CheckedBatch`` has it). It may say who sent it: a producer, by sequence, or
-    any client, by a message id; never both."""
+    """The fields of a batch that deduplication needs. ``CheckedBatch`` implements this protocol.
+
+    A batch may be identified by a producer's sequence or by a message id, but never by both.
+    """
 
     @property
     def producer_id(self) -> ProducerId: ...
@@ -55,12 +58,12 @@ class SentBatch(Protocol):
     def crc(self) -> int: ...
     @property
     def transaction(self) -> ProducerId:
-        """The producer whose transaction it belongs to; 0: none's. It need not count sequences."""
+        """The producer whose transaction the batch belongs to, or 0. That producer need not use sequences."""
 
 
 @frozen
 class LogPosition:
-    """Where the log put a batch, and when."""
+    """The position and timestamps of a batch in the log."""
 
     base_offset: Offset
     index: LogIndex
@@ -71,7 +74,7 @@ class LogPosition:
 
 @frozen
 class BatchMetadata:
-    """A batch as it is remembered."""
+    """What the partition remembers about a batch from an idempotent producer."""
 
     first_sequence: int
     count: int
@@ -121,21 +124,24 @@ class OpenTransaction:
     """A transaction that has not ended in this partition."""
 
     first_offset: Offset | None
-    """Of its first record. None: it has only acknowledged messages of queues."""
+    """The offset of its first record, or None if it has only acknowledged queue messages."""
 
 
 @frozen
 class ProducerState:
-    """One producer. Invariant: the newest of `batches` is the last, and each follows the one before. Only who has taken
-    part in a transaction may have none."""
+    """The state of one producer in a partition.
+
+    Invariant: `batches` is ordered oldest first, with consecutive sequences. It can be empty only if the producer has
+    taken part in a transaction.
+    """
 
     epoch: int
     log_tick: int
-    """Of the last batch."""
+    """The log tick of the last batch."""
     batches: tuple[BatchMetadata, ...]
     transaction: OpenTransaction | None = None
     last_end: int = 0
-    """The number of the last end of a transaction in this epoch; 0: none had one."""
+    """The number of the last transaction marker in this epoch, or 0 if no marker had one."""
 
     def encode(self) -> bytes:
         head = storage_pb2.ProducerRow(epoch=self.epoch, log_tick=self.log_tick, last_end=self.last_end)
@@ -155,7 +161,7 @@ class ProducerState:
 
     @property
     def next_sequence(self) -> int:
-        """In this epoch."""
+        """The next sequence that is expected in this epoch."""
         return self.batches[-1].next_sequence if self.batches else 0
 
 
@@ -166,8 +172,11 @@ class Append:
 
 @frozen
 class Duplicate:
-    """The batch is in the log already: it is ``original``; or it is older than the window (``is_forgotten``), and lies
-    somewhere before ``original``, the oldest batch there. Either way, a replica that has that entry has the batch."""
+    """The batch is already in the log.
+
+    Either it is ``original``, or it is older than the window (``is_forgotten``) and precedes ``original``, the oldest
+    batch in the window. In both cases, a replica that has the entry of ``original`` has the batch.
+    """
 
     original: BatchMetadata | NamedBatch
     is_forgotten: bool = False
@@ -178,10 +187,10 @@ APPEND = Append()
 
 
 def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
-    """What to do with `batch` of a producer in `state` (None: not known, or expired).
+    """Decide whether to append `batch`. `state` is None if its producer is unknown or has expired.
 
-    Raises FencedProducer, OutOfOrderSequence, UnknownProducer, NotReady while the end of the producer's transaction
-    before is on its way here, or InvalidArgument with the field.
+    Raises FencedProducer, OutOfOrderSequence, UnknownProducer, or InvalidArgument with the field. Raises NotReady while
+    the marker of the producer's previous transaction has yet to arrive.
     """
     producer_id = batch.producer_id or batch.transaction
     if producer_id == 0:
@@ -209,7 +218,7 @@ def decide(state: ProducerState | None, batch: SentBatch) -> Decision:
 
 
 def _expect_its_turn(state: ProducerState, batch: SentBatch, producer_id: ProducerId) -> None:
-    """Raise what refuses `batch` whatever its sequence is."""
+    """Raise if the producer's epoch or open transaction rules out `batch`, regardless of its sequence."""
     if batch.producer_epoch < state.epoch:
         raise FencedProducer(
             f"producer {producer_id} has moved on to epoch {state.epoch}, this batch is of {batch.producer_epoch}"
@@ -238,13 +247,15 @@ def advance(state: ProducerState | None, batch: SentBatch, placement: LogPositio
 
 
 def _of_epoch(state: ProducerState | None, epoch: int) -> tuple[tuple[BatchMetadata, ...], int]:
-    """The batches of a producer, and its last end: they count for one epoch."""
+    """Return the producer's batches and last marker number, which are valid for one epoch only."""
     return ((), 0) if state is None or state.epoch != epoch else (state.batches, state.last_end)
 
 
 def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log_tick: int) -> ProducerState:
-    """The state after messages of queues were acknowledged in the producer's transaction of `epoch`, which is open from
-    then on. Raises FencedProducer, and NotReady while the end of the one before is on its way here."""
+    """Return the state after queue messages are acknowledged in the producer's transaction of `epoch`, which opens it.
+
+    Raises FencedProducer, or NotReady while the marker of the previous transaction has yet to arrive.
+    """
     if state is not None and epoch < state.epoch:
         raise FencedProducer(f"producer {producer_id} has moved on to epoch {state.epoch}: the transaction has ended")
     if state is None or epoch > state.epoch:
@@ -255,17 +266,21 @@ def joined(state: ProducerState | None, producer_id: ProducerId, epoch: int, log
 
 
 def ended(state: ProducerState | None, epoch: int, log_tick: int, number: int = 0) -> ProducerState:
-    """The state after the end of the producer's transaction. It is in `epoch` from there on."""
+    """Return the state after the producer's transaction ends and leaves the producer in `epoch`."""
     batches, last_end = _of_epoch(state, epoch)
     return ProducerState(epoch, log_tick, batches, None, number or last_end)
 
 
 def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = False, number: int = 0) -> bool:
-    """Whether the transaction whose end leaves its producer in `epoch` has ended in a partition already. Without a
-    transaction of that epoch there is nothing to end; an older one is still open, or what belongs to it may come.
+    """Return whether the partition has already ended the transaction whose marker leaves its producer in `epoch`.
 
-    `is_new_epoch`: it was of an earlier one, so that what is open in this one has begun since. `number`: of an end that
-    keeps the epoch. It is known once it is written, whatever is open: see ``transactions.transaction.End``."""
+    If the producer is in that epoch and has no open transaction, there is nothing to end. If it is in an older epoch,
+    its transaction is still open, or its batches may still arrive.
+
+    `is_new_epoch` means that the transaction had an earlier epoch, so whatever is open in `epoch` began later. `number`
+    identifies a marker that keeps the epoch. Such a marker is known once it is written, whatever is open: see
+    ``transactions.transaction.End``.
+    """
     if state is None or state.epoch != epoch:
         return state is not None and state.epoch > epoch
     if number:
@@ -274,7 +289,7 @@ def knows_end(state: ProducerState | None, epoch: int, *, is_new_epoch: bool = F
 
 
 def _duplicate(state: ProducerState, batch: SentBatch) -> Duplicate:
-    """A batch whose sequence was used before: the same batch again, or an error of the client."""
+    """Find the original of a batch whose sequence was used before. Raises InvalidArgument if the two differ."""
     where = "batch.header.first_sequence"
     if batch.first_sequence + batch.count <= state.batches[0].first_sequence:
         return Duplicate(state.batches[0], is_forgotten=True)
@@ -315,7 +330,7 @@ class ProducerTable:
         return iter(self._states.items())
 
     def is_expired(self, state: ProducerState, log_tick: int) -> bool:
-        """Not while a transaction is open, however long that is: its end needs to know."""
+        """Return whether the producer has expired. It never does during a transaction, because the marker needs it."""
         return log_tick - state.log_tick >= self.expiry_ms and state.transaction is None
 
     def get(self, producer_id: ProducerId, log_tick: int) -> ProducerState | None:
@@ -346,7 +361,7 @@ class ProducerTable:
 
 
 class ProducerOverlay:
-    """The leader's view of who sent what: the applied `table`, and on top of it the leader's own uncommitted batches.
+    """The leader's view of its producers: the applied `table`, and on top of it the leader's own uncommitted batches.
 
     A leader decides on a batch before the batches ahead of it are committed. The overlay holds what those will make of
     the table when they are applied, so that decisions come out as if they had been. The caller's contract:
@@ -355,17 +370,17 @@ class ProducerOverlay:
     - ``note`` every batch that is proposed, in log order, with the same log tick that it was decided with and that its
       entry carries: a producer may expire between two ticks.
     - ``applied`` after the table was given an entry.
-    - Each leadership has an overlay of its own, for what was noted may be overwritten when one ends.
+    - Each leadership has an overlay of its own, because uncommitted entries may be overwritten when it ends.
     """
 
     def __init__(self, table: ProducerTable) -> None:
         self._table = table
         self._states: dict[ProducerId, tuple[LogIndex, ProducerState]] = {}
-        """Each with the entry that has made it so."""
+        """Each producer's state, with the index of the entry that produced it."""
         self._noted: deque[tuple[LogIndex, ProducerId]] = deque()
 
     def __len__(self) -> int:
-        """Batches noted and not yet applied."""
+        """Return the number of batches that are proposed but not yet applied."""
         return len(self._noted)
 
     def decide(self, batch: SentBatch, log_tick: int) -> Decision:
@@ -390,13 +405,13 @@ class ProducerOverlay:
         self._note(producer_id, ended(self.get(producer_id, log_tick), epoch, log_tick, number), index)
 
     def _note(self, producer_id: ProducerId, state: ProducerState, index: LogIndex, *, shared: bool = False) -> None:
-        """`shared`: others may have been noted of the same entry."""
+        """Record a producer's new state. `shared` allows several producers to be recorded for the same entry."""
         assert not self._noted or self._noted[-1][0] < index + shared, "entries are noted in log order"
         self._states[producer_id] = index, state
         self._noted.append((index, producer_id))
 
     def applied(self, index: LogIndex) -> None:
-        """The table has been given every entry up to `index`: drop what it knows by itself now."""
+        """Drop the entries up to `index`, which the table has now applied."""
         while self._noted and self._noted[0][0] <= index:
             _, producer_id = self._noted.popleft()
             noted = self._states.get(producer_id)

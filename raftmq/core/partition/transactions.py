@@ -1,4 +1,4 @@
-"""Transactions as one partition sees them: how far readers may read, and what they are not to see.
+"""Transactions within one partition: the last stable offset, and the aborted records that consumers skip.
 
 A transaction is *open* here from its first batch on. Its end is a record of its own, the *marker*, which the
 coordinator has the leader append once the transaction is decided::
@@ -6,9 +6,9 @@ coordinator has the leader append once the transaction is decided::
     offsets   | plain | T1 | plain | T2 | T1: committed | plain | T2: aborted | plain |
     readers   `- read -' ^ while T1 is open, they end here        `- T2 is left out
 
-Readers end at the *last stable offset*, where the first open transaction begins. Below it every batch is decided, so
-what is told is never taken back. It never falls: a transaction begins at the end of the log, and a marker only opens
-the way. Which batches were aborted follows from the markers, so all replicas leave out the same.
+Readers stop at the *last stable offset*, where the first open transaction begins. Below it every batch is decided, so
+nothing that was read is ever retracted. It never falls, because a transaction begins at the end of the log and a marker
+can only advance it. The markers determine which batches were aborted, so all replicas skip the same ones.
 
 Which transactions are open is a part of what the partition knows of their producers (``producers.ProducerState``).
 """
@@ -43,12 +43,12 @@ class StoredHeader(Protocol):
 
 @frozen
 class Aborted:
-    """A transaction that was aborted. It consists of the transactional batches of this producer between the two."""
+    """An aborted transaction. It consists of the producer's transactional batches from `first_offset` to `marker`."""
 
     producer_id: ProducerId
     first_offset: Offset
     marker: Offset
-    """Where its end stands."""
+    """The offset of its abort marker."""
 
     def encode(self) -> bytes:
         """A serialised AbortedTransactionRow; `marker` is its key."""
@@ -62,7 +62,7 @@ class Aborted:
 
 
 def is_seen(batch: StoredHeader, aborted: Sequence[Aborted]) -> bool:
-    """Whether readers are to see a batch below the last stable offset, of which `aborted` has all that concerns it."""
+    """Return whether a batch below the last stable offset is visible. `aborted` must include all that may cover it."""
     header = types_pb2.BatchHeader.FromString(batch.header)
     if not header.flags & (FLAG_TRANSACTIONAL | FLAG_CONTROL):
         return True
@@ -72,20 +72,20 @@ def is_seen(batch: StoredHeader, aborted: Sequence[Aborted]) -> bool:
 
 
 def is_marker(batch: StoredHeader) -> bool:
-    """Whether it is the end of a transaction, and no records."""
+    """Return whether the batch is a transaction marker."""
     return bool(types_pb2.BatchHeader.FromString(batch.header).flags & FLAG_CONTROL)
 
 
 class Transactions:
-    """Those of a partition, as applied."""
+    """The open and aborted transactions of a partition, as of the last applied entry."""
 
     def __init__(self) -> None:
         self.began: Offset | None = None
-        """The first record that ever belonged to one. None: readers need to leave out nothing."""
+        """The first offset that ever belonged to a transaction. If it is None, readers have nothing to skip."""
         self._open: dict[ProducerId, Offset] = {}
         """Where each open one begins, if it has records. Ascending, as a transaction begins at the end of the log."""
         self._aborted: list[Aborted] = []
-        """By their ends."""
+        """The aborted transactions, in order of marker offset."""
 
     def restore(
         self, began: Offset | None, producers: Iterable[tuple[ProducerId, ProducerState]], aborted: Iterable[Aborted]
@@ -106,7 +106,7 @@ class Transactions:
         return len(self._open)
 
     def __iter__(self) -> Iterator[Aborted]:
-        """Those that were aborted, by their ends."""
+        """Iterate over the aborted transactions in order of marker offset."""
         return iter(self._aborted)
 
     def last_stable(self, next_offset: Offset) -> Offset:
@@ -115,7 +115,7 @@ class Transactions:
 
     @property
     def oldest(self) -> tuple[ProducerId, Offset] | None:
-        """The one that holds readers back, and where it begins."""
+        """The producer and first offset of the open transaction that holds readers back."""
         return next(iter(self._open.items()), None)
 
     def wrote(self, producer_id: ProducerId, base_offset: Offset) -> None:
@@ -143,7 +143,9 @@ class Transactions:
 
     @property
     def aborted(self) -> Sequence[Aborted]:
-        """Those that were aborted, by their ends. More may come, but what is forgotten later is not taken out of it."""
+        """The aborted transactions in order of marker offset. The result may grow later, but `forget` never shrinks
+        it.
+        """
         return self._aborted
 
     def aborted_in(self, first: Offset, end: Offset) -> list[Aborted]:

@@ -1,4 +1,4 @@
-"""Knobs of one group's consensus, all in ticks and bytes."""
+"""The tuning parameters of one Raft group, in ticks and bytes."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ from raftmq.common.frozen import frozen
 
 @frozen
 class RaftConfig:
-    """``election_timeout``: a follower waits a random time in [election_timeout, 2 * election_timeout).
+    """The timeouts and flow-control limits of a Raft group.
 
-    It must be at least ten times ``heartbeat_interval`` (refused otherwise). The same minimum is the window in
-    which votes are refused while a leader is alive, and the time within which a leader without a quorum steps
-    down.
+    ``election_timeout``: a follower waits a random time in [election_timeout, 2 * election_timeout). It must be at
+    least ten times ``heartbeat_interval``. The same minimum is the window in which votes are refused while a leader is
+    alive, and the time within which a leader without a quorum steps down.
 
-    It is the shortest that there is. A host whose processes run late says so (``RaftNode``, `patience`), and all of
-    these times, and those after which something is sent again, are longer in proportion. Each replica may then have an
-    election timeout of its own, another one at each moment, for these reasons:
+    The configured value is a lower bound. A host whose processes run late reports an adaptive election timeout
+    (``RaftNode``, `patience`), and all of these times and all retransmission timeouts grow in proportion. Each replica
+    may then have its own election timeout, which may change at any moment. That is sound for these reasons:
 
-    *Safety* rests on terms, on one durable vote a term and on majorities, and on no time at all. A read is confirmed by
-    a round of its own (``read_index``), not by a lease, so a leader whose timeout is longer than that of those who have
-    replaced it serves nothing stale: it only learns later that it was replaced.
+    *Safety* rests on terms, on one durable vote per term and on majorities, and not on time at all. A read is confirmed
+    by its own round (``read_index``), not by a lease. So a leader with a longer timeout than the replicas that replaced
+    it serves nothing stale; it only learns later that it was replaced.
 
-    *A live leader is kept* by the followers that still wait for it. One with a shorter timeout asks for pre-votes
-    first, and a majority that still hears the leader refuses, each by its own timeout. That changes no term.
+    *A live leader is kept* by the followers that still wait for it. A follower with a shorter timeout asks for
+    pre-votes first, and a majority that still hears the leader refuses, each by its own timeout. That changes no term.
 
-    *A leader that is gone is replaced* within twice the greatest timeout that any of a majority has, and these have a
-    ceiling: a replica that refuses a vote for the leader's sake does so for one timeout after it was last heard. What
-    waits for a leader's stepping down waits for its timeout, which has the same ceiling.
+    *A dead leader is replaced* within twice the greatest timeout in a majority, and timeouts have a ceiling: a replica
+    refuses votes for the leader's sake only for one timeout after it last heard from it. Whatever waits for a leader to
+    step down waits for that leader's timeout, which has the same ceiling.
 
-    ``group_heartbeats``: when False, the host keeps liveness per node and answers for it by the ``last_contact``
-    function given to ``RaftNode``; the group itself then sends only what it has to (read rounds and retries).
+    ``group_heartbeats``: when False, the host tracks liveness per node and reports it through the ``last_contact``
+    function given to ``RaftNode``. The group itself then sends only what it must (read rounds and retries).
     """
 
     election_timeout: int = 1000
@@ -41,12 +41,14 @@ class RaftConfig:
     max_uncommitted_bytes: int = 64 * 1024 * 1024
     """A leader refuses proposals beyond this: its quorum is gone or slow (back-pressure)."""
     commit_notify_delay: int = 0
-    """How long a leader waits at least for entries that can carry a new commit index before it sends that alone;
-    up to a heartbeat interval where commits take long. 0: not at all. No producer is answered later for it; followers
-    apply, and serve their readers, that much later when the group falls silent."""
+    """The minimum time that a leader waits for entries to carry a new commit index before it sends the index alone. If
+    commits are slow, it waits up to a heartbeat interval. 0 means no wait. This delays no response to a producer, but
+    when the group goes idle, followers apply entries and serve their readers that much later.
+    """
     lost_leader_timeout: int = 150
-    """After ``leader_lost`` the voters that are left ask for votes one after the other, so many ticks apart, and for
-    some more tries each after a random time from this to twice this, until it hears a leader."""
+    """After ``leader_lost``, the remaining voters campaign one after another, this many ticks apart. Each then retries
+    a few times, after a random time between this and twice this, until it hears from a leader.
+    """
 
     def __post_init__(self) -> None:
         if self.heartbeat_interval < 1 or self.election_timeout < 10 * self.heartbeat_interval:

@@ -1,1 +1,1 @@
-"""The data format, pure: entries of the log, batches of records, hash slots."""
+"""The data format: log entries, record batches and hash slots. This package does no I/O."""

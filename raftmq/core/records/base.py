@@ -1,19 +1,19 @@
-"""What a compacted partition keeps of records that its log has lost: rows, hashes, and batches made of them. Pure.
+"""The format of a compacted segment, which holds the surviving records of entries that compaction removed from the log.
 
-A *base* consists of rows in the store's family ``held``. Their keys begin with the kind::
+A segment consists of rows in the store's ``held`` column family. Their keys begin with the kind of row::
 
-    0                          BaseRow: how far the base has come, and what it holds
+    0                          BaseRow: the segment's bounds and totals
     1  offset u64              the record: format u8, time of its append u64, content, CRC-32C of all that u32
-    2  hash of its key, 16 B   offset u64, bytes u32, is a deletion u8, hash of the record's row 16 B
-    3  offset u64              of deletions only: hash of the key
+    2  hash of its key, 16 B   offset u64, bytes u32, is a tombstone u8, hash of the record's row 16 B
+    3  offset u64              for tombstones only: hash of the key
 
 Numbers are big-endian. The content of a record (format 1) is a serialised ``Record``. A batch whose records cannot be
-read, because its producer has sent something else, stays whole (format 2), at the offset of its last record: count u32,
-length of its header u16, header, payload. Nobody can tell which keys it has, so nothing ever replaces it.
+parsed, because its producer sent malformed data, is kept whole (format 2) at the offset of its last record: count u32,
+header length u16, header, payload. Its keys are unknown, so nothing ever replaces it.
 
-The *digest* of a base is the sum of its records' hashes, modulo 2**128. It goes up and down with the records, and so
-needs no scan; two bases with other records have other digests, but for one chance in 2**128. Records of other offsets,
-times or contents have other hashes.
+The *digest* of a segment is the sum of its records' hashes, modulo 2**128. It is updated as records are added and
+removed, so it needs no scan. Two segments with different records have the same digest with a probability of 2**-128. A
+record's hash covers its offset, time and content.
 """
 
 from __future__ import annotations
@@ -46,23 +46,27 @@ _SINGLE_FORMAT, _WHOLE_FORMAT = 1, 2
 
 
 class CorruptSegment(ValueError):
-    """Rows of a base that cannot be what was written. The message says why."""
+    """The rows of a compacted segment are damaged. The message says how."""
 
 
 @frozen
 class SegmentRow:
-    """How far a base has come. What it holds is a function of the first three, which only grow, and of the log."""
+    """The bounds and totals of a compacted segment.
+
+    Its content is a function of the log and of the first three fields, which only grow.
+    """
 
     before: Offset = Offset(0)
-    """Of the records before this offset the base has the newest of each key, and those without a key. The log of the
-    replica has all from here on."""
+    """Before this offset, the segment has the latest value per key and all records without a key. The replica's log has
+    every record from here on.
+    """
     deletions_before: Offset = Offset(0)
-    """But no deletions before this one."""
+    """The segment has no tombstones before this offset."""
     log_start: Offset = Offset(0)
-    """And nothing before this one."""
+    """The segment has no records before this offset."""
     records: int = 0
     size: int = 0
-    """Bytes of their rows' values."""
+    """The total size of the values of the records' rows, in bytes."""
     digest: int = 0
 
     def encode(self) -> bytes:
@@ -77,7 +81,7 @@ class SegmentRow:
 
     @classmethod
     def decode(cls, value: bytes) -> SegmentRow:
-        """Raises CorruptBase."""
+        """Decode the row. Raises CorruptSegment if it is invalid."""
         try:
             row = storage_pb2.BaseRow.FromString(value)
         except DecodeError:
@@ -88,7 +92,7 @@ class SegmentRow:
         return cls(before, deletions, start, row.records, row.bytes, int.from_bytes(row.digest, "big"))
 
     def changed(self, records: int, size: int, digest: int) -> SegmentRow:
-        """After so many records, bytes and hashes more, or less. Raises CorruptBase where it has less than that."""
+        """Return the row with these deltas added. Raises CorruptSegment if more is removed than the segment has."""
         records, size = self.records + records, self.size + size
         if records < 0 or size < 0 or (not records and (size or self.digest != -digest % _MODULUS)):
             raise CorruptSegment(f"a base is to lose what it does not have: {self}")
@@ -107,14 +111,14 @@ def deletion_key(offset: int) -> bytes:
 
 
 def key_offset(key: bytes) -> Offset:
-    """Of a record's or a deletion's row. Raises CorruptBase."""
+    """Return the offset in the key of a record or tombstone row. Raises CorruptSegment."""
     if len(key) != 1 + _OFFSET.size:
         raise CorruptSegment(f"the row {key.hex()} of a base has no offset")
     return Offset(_OFFSET.unpack_from(key, 1)[0])
 
 
 def hash_of_key(key: bytes) -> bytes:
-    """16 bytes. Two keys with the same hash would replace each other: the chance is that of 2**64 keys."""
+    """Hash a key to 16 bytes. Colliding keys would replace each other, which takes about 2**64 keys to happen."""
     return blake2b(key, digest_size=HASH_BYTES).digest()
 
 
@@ -124,7 +128,7 @@ def hash_of_record(offset: int, value: bytes) -> bytes:
 
 @frozen
 class KeyIndexEntry:
-    """What the row of a key says of its newest record: enough to take that out of the base without reading it."""
+    """The index entry for a key's latest record. It suffices to remove that record without reading it."""
 
     offset: Offset
     size: int
@@ -133,7 +137,7 @@ class KeyIndexEntry:
 
     @classmethod
     def decode(cls, value: bytes) -> KeyIndexEntry:
-        """Raises CorruptBase."""
+        """Decode the row of a key. Raises CorruptSegment if it is invalid."""
         if len(value) != _INDEXED.size:
             raise CorruptSegment(f"the row of a key has {_INDEXED.size} bytes, this one {len(value)}")
         offset, size, is_deletion, digest = _INDEXED.unpack(value)
@@ -141,7 +145,7 @@ class KeyIndexEntry:
 
 
 encode_indexed = _INDEXED.pack
-"""(offset, size, whether it is a deletion, hash) -> the value of a key's row."""
+"""Encodes (offset, size, whether it is a tombstone, hash) as the value of a key's row."""
 
 
 def encode_record(record: types_pb2.Record, offset: int, wall_ms: int) -> tuple[bytes, bytes]:
@@ -154,7 +158,7 @@ def encode_record(record: types_pb2.Record, offset: int, wall_ms: int) -> tuple[
 
 
 def encode_whole(count: int, header: bytes, payload: bytes, wall_ms: int) -> bytes:
-    """The value of a row that holds a batch as it came, which nobody can read."""
+    """Encode the row of an unparsable batch, which is kept as it arrived."""
     body = _HEAD.pack(_WHOLE_FORMAT, wall_ms) + _WHOLE.pack(count, len(header)) + header + payload
     return body + _CRC.pack(crc32c(body))
 
@@ -180,7 +184,7 @@ class KeptRecord:
 
 
 def decode_kept(value: bytes) -> KeptRecord:
-    """Raises CorruptBase, also for a format that this version does not know."""
+    """Decode a record's row. Raises CorruptSegment if it is damaged or has an unknown format."""
     end = len(value) - _CRC.size
     if end < _HEAD.size or _CRC.unpack_from(value, end)[0] != crc32c(value[:end]):
         raise CorruptSegment("a record of a base fails its checksum")
@@ -197,13 +201,13 @@ def decode_kept(value: bytes) -> KeptRecord:
 # -- batches for readers ---------------------------------------------------------------------------------------------
 
 BATCH_BYTES = 64 * 1024
-"""A batch that is made of a base's records ends with the one that brings it to this size."""
+"""A batch that is built from a segment ends with the record that brings it to this size."""
 DELTA_MAX = 2**31 - 1
-"""Kafka's clients know no greater distance between the offsets of a batch."""
+"""The largest offset delta within a batch that Kafka clients support."""
 _SECOND_MS = 1000
 _RECORDS_TAG = b"\x0a"
 _DELTA_TAG = b"\x28"
-"""Of ``RecordSet.records`` and ``Record.offset_delta``."""
+"""The tags of ``RecordSet.records`` and ``Record.offset_delta``."""
 
 
 @frozen
@@ -211,7 +215,7 @@ class SparseBatch:
     """Records with gaps between their offsets, or one batch as it came. It ends with its last record."""
 
     first: Offset
-    """Where it begins, and its reader goes on: the first record may come later."""
+    """The offset at which the batch begins and its reader continues. The first record may come later."""
     end: Offset
     count: int
     wall_ms: int
@@ -219,14 +223,16 @@ class SparseBatch:
     header: bytes
     payload: bytes
     is_sparse: bool = True
-    """False: it is as it came."""
+    """False for an unparsable batch that was kept as it arrived."""
 
 
 def sparse_batches(
     rows: Iterable[tuple[bytes, bytes]], position: Offset, *, exact_times: bool = False
 ) -> Iterator[SparseBatch]:
-    """Batches of the records in `rows`, which are rows of a base by offset, for a reader at `position`. Each begins
-    where the one before ends: readers take a gap between two batches for records that were lost. Raises CorruptBase.
+    """Build batches for a reader at `position` from a segment's record `rows`, which are in offset order.
+
+    Each batch begins where the previous one ends, because readers treat a gap between batches as lost records. Raises
+    CorruptSegment.
 
     A batch has the append time of its first record. The others were appended in the same second or, with `exact_times`,
     in the same millisecond.
@@ -260,7 +266,7 @@ def sparse_batches(
 
 
 def _joined(first: Offset, parts: list[tuple[Offset, bytes]], wall_ms: int) -> SparseBatch:
-    """Records are not parsed for it: the bytes of a message's fields may come in any order."""
+    """Join records into a batch without parsing them. This works because protobuf fields may come in any order."""
     out: list[bytes] = []
     for offset, record in parts:
         delta = _DELTA_TAG + varint(offset - first)

@@ -1,13 +1,13 @@
-"""Batches of records: made by clients, checked by the broker, taken apart by consumers.
+"""Record batches, which clients build, the broker validates and consumers decode.
 
 A batch is a header message beside ``bytes records``, a serialised ``RecordSet`` that may be compressed. The CRC covers
 exactly those bytes. On its way to the log the broker reads the header and checks the CRC; what lies in the log is
 ``CheckedBatch.header_bytes`` (always with a CRC) and ``CheckedBatch.payload``, byte for byte what the client sent.
 
-Where a key goes: one of 16,384 fixed hash slots, and slots assigned to partitions in equal ranges.
+A key maps to one of 16,384 fixed hash slots, and slots are assigned to partitions in equal ranges.
 
-Slots never change with the number of partitions, so that a later split of a partition moves whole ranges of slots
-and keeps the order of every key. The hash is CRC-16/XMODEM, which every language has (Redis Cluster uses the same).
+Slots never change with the number of partitions, so that a later split of a partition moves whole ranges of slots and
+keeps the order of every key. The hash is CRC-16/XMODEM, which every language has (Redis Cluster uses the same).
 """
 
 from __future__ import annotations
@@ -37,28 +37,28 @@ from raftmq.v1 import types_pb2
 BATCH_VERSION = 1
 """Version of the batch format in a DATA entry's header."""
 VERDICTS_VERSION = 2
-"""Of a batch that is one entry with verdicts of queue groups: they follow its header, as a field of their own."""
+"""The version of a batch whose entry also holds queue settlements. They follow its header as a separate field."""
 TRANSACTION_VERSION = 3
-"""Of a batch of a transaction, and of the marker at its end."""
+"""The version of a transactional batch and of a transaction marker."""
 RECORD_IDS_VERSION = 4
-"""Of a batch with an id for each of its records: they follow its header, too (``records.named``)."""
+"""The version of a batch with an id for each record. The ids follow its header too (``records.named``)."""
 _APPENDIX_TAG = b"\xa2\x06"
-"""Of field 100, with a length: what follows a header."""
+"""The tag of the length-delimited field 100, which holds what follows a header."""
 
 FLAG_TRANSACTIONAL = 1
 FLAG_CONTROL = 2
 FLAG_SPARSE = 4
 FLAG_COMMIT = 8
-"""Of a control batch, which is the end of a transaction: it was committed. Without it, aborted."""
+"""Set in a control batch (a transaction marker) if the transaction committed. Otherwise it aborted."""
 FLAG_UNNUMBERED = 16
-"""Of a transaction's batch that the broker has made: its producer counts no sequences."""
+"""Set in a transactional batch that the broker built, whose producer uses no sequence numbers."""
 
 GAP_MAX = 2**31
 """Most offsets that one gap stands for."""
 COUNT_MAX = 2**20
 """Most records in a batch."""
 HEADER_BYTES_MAX = 1024
-"""Largest serialised BatchHeader: it lies in every scan of the log."""
+"""The maximum size of a serialised BatchHeader, which every scan of the log reads."""
 MESSAGE_ID_BYTES_MAX = 256
 """Longest message id in UTF-8: the log and every replica's memory hold it."""
 RECORD_BYTES_MIN = 2
@@ -71,17 +71,19 @@ SEQUENCE_MAX = 2**63 - 1
 TIMESTAMP_MAX_MS = 253_402_300_799_999
 """End of the year 9999 in milliseconds since the Unix epoch: the last moment that most languages can express."""
 SECONDS_FROM, SECONDS_UNTIL = 1_000_000_000, 100_000_000_000
-"""Between these a time is one of 1970 to 1973 in milliseconds, and since 2001 in seconds: those are what was given."""
+"""A timestamp in this range is taken to be in seconds by mistake: it means 1970 to 1973 in milliseconds, but 2001 or
+later in seconds.
+"""
 
 PRIORITY_MAX = 9
 FEW = 4
-"""Fewer records are checked sooner one by one than field by field."""
+"""With fewer records than this, checking them one by one is faster than checking them by column."""
 _HEADERS_OF = attrgetter("headers")
 
 
 @frozen
 class CheckedBatch:
-    """A batch that may go into the log: every number in range, the CRC right."""
+    """A validated batch that may be appended to the log: every number is in range and the CRC matches."""
 
     header_bytes: bytes
     """Serialised ``BatchHeader``, with the CRC set."""
@@ -99,13 +101,13 @@ class CheckedBatch:
     priority: int = 0
     """The highest of its records', as its header says."""
     transaction: ProducerId = ProducerId(0)
-    """The producer whose transaction it belongs to; 0: none's."""
+    """The producer whose transaction the batch belongs to, or 0."""
     record_ids: tuple[str, ...] = ()
     """One for each record, or none; `header_bytes` ends with them."""
 
     @property
     def version(self) -> int:
-        """Of the entry that holds it."""
+        """The version of the log entry that holds the batch."""
         if self.record_ids:
             return RECORD_IDS_VERSION
         return TRANSACTION_VERSION if self.transaction else BATCH_VERSION
@@ -164,8 +166,8 @@ def decode_records(header: types_pb2.BatchHeader, payload: bytes) -> list[types_
 
 
 def open_records(header: types_pb2.BatchHeader, payload: bytes) -> Sequence[types_pb2.Record]:
-    """As ``decode_records``, for who wants some of many: each record is made when it is looked at, which takes longer
-    than everything else. Inflates no more than the header declares, and no more than RAW_SIZE_MAX.
+    """Like ``decode_records``, but lazy: each record object, the most expensive part, is built on access. Inflates no
+    more than the header declares, and no more than RAW_SIZE_MAX.
 
     Raises Unimplemented for a codec that this version cannot undo, CorruptBatch where `payload` is not what `header`
     says. The CRC is the caller's to check, which knows whether that has been done.
@@ -194,9 +196,9 @@ def check_batch(
     field: str = "batch",
     transaction: types_pb2.Transaction | None = None,
 ) -> CheckedBatch:
-    """What goes into the log for `batch`, which belongs to `transaction`.
+    """Validate `batch`, which belongs to `transaction`, and return what goes into the log.
 
-    `max_batch_bytes` bounds header and payload together; of Kafka's batches, what they say to be long. Raises
+    `max_batch_bytes` bounds header and payload together; for a Kafka batch it bounds the declared length. Raises
     InvalidArgument, CorruptBatch or MessageTooLarge, with the path of the offending field under `field`, and
     Unimplemented for what later versions may accept.
     """
@@ -252,7 +254,7 @@ def in_transaction(batch: CheckedBatch, transaction: types_pb2.Transaction) -> C
 
 
 def message_id_of(header: types_pb2.BatchHeader) -> str:
-    """What a partition remembers a batch by. Empty: nothing."""
+    """Return the id under which a partition remembers the batch, or "" if it has none."""
     if header.message_id and header.flags & FLAG_TRANSACTIONAL:
         return f"{header.producer_id}.{header.producer_epoch}.{header.message_id}"
     return header.message_id
@@ -261,9 +263,11 @@ def message_id_of(header: types_pb2.BatchHeader) -> str:
 def transaction_end(
     producer_id: ProducerId, epoch: int, coordinator: int, wall_ms: int, *, commit: bool, number: int = 0
 ) -> CheckedBatch:
-    """The marker at the end of a producer's transaction: a batch of one record, as Kafka's clients know it. The
-    producer is in `epoch` from there on. `coordinator`: the term in which its coordinator has ended it. `number`: of
-    an end that keeps the epoch, from cluster version 11 on; it stands where other batches have their sequence."""
+    """Build a transaction marker: a batch of one record, in the format that Kafka clients know.
+
+    The producer is in `epoch` from then on. `coordinator` is the term in which the coordinator ended the transaction.
+    `number` identifies an end that keeps the epoch, from cluster version 11 on, and is stored in place of the sequence.
+    """
     payload = kafka.control_payload(producer_id, epoch, coordinator, wall_ms, commit=commit)
     crc = crc32c(payload)
     header = types_pb2.BatchHeader(
@@ -292,14 +296,14 @@ def gap_batch(size: int) -> types_pb2.RecordBatch:
 
 
 def check_message_id(message_id: str, field: str) -> None:
-    """Raises InvalidArgument where `message_id`, which is not empty, is too long."""
+    """Raise InvalidArgument where `message_id`, which is not empty, is too long."""
     size = len(message_id.encode())
     if size > MESSAGE_ID_BYTES_MAX:
         raise InvalidArgument(f"a message id has at most {MESSAGE_ID_BYTES_MAX} bytes, not {size}", field=field)
 
 
 def check_records(records: Sequence[types_pb2.Record], field: str = "records") -> None:
-    """Raises InvalidArgument naming the record under `field` (``records[3].priority``) where one breaks a limit."""
+    """Raise InvalidArgument naming the record under `field` (``records[3].priority``) where one breaks a limit."""
     _checked(records, field)
 
 
@@ -363,8 +367,11 @@ def _check_record(record: types_pb2.Record, field: str, position: int) -> None:
 
 
 def check_schedule(deliver_at_ms: int, expires_at_ms: int, path: str = "") -> None:
-    """Raises InvalidArgument, naming the field behind `path`, for seconds where milliseconds are expected, and where a
-    record would be over before it may be delivered. 0: no such time."""
+    """Validate a record's delivery and expiry times, where 0 means unset.
+
+    Raises InvalidArgument, with the field under `path`, if a time is in seconds instead of milliseconds, or if the
+    record would expire before it is due.
+    """
     for name, value in (("deliver_at_ms", deliver_at_ms), ("expires_at_ms", expires_at_ms)):
         if SECONDS_FROM <= value < SECONDS_UNTIL:
             raise InvalidArgument(f"{value} seems to be in seconds: milliseconds are expected", field=f"{path}{name}")
@@ -375,7 +382,7 @@ def check_schedule(deliver_at_ms: int, expires_at_ms: int, path: str = "") -> No
 
 
 def _check_record_headers(headers: Sequence[types_pb2.Header], field: str, record: int) -> None:
-    """Of the record at this position under `field`."""
+    """Validate the headers of the record at position `record` under `field`."""
     if len(headers) > RECORD_HEADERS_MAX:
         text = f"{len(headers)} headers, at most {RECORD_HEADERS_MAX}"
         raise InvalidArgument(text, field=f"{field}[{record}].headers")
@@ -419,8 +426,10 @@ def _check_producer(header: types_pb2.BatchHeader, path: str) -> None:
 
 
 def _check_content(header: types_pb2.BatchHeader, payload: bytes, field: str) -> None:
-    """Size, and for an uncompressed batch the number of records. Of a compressed one, what its frame's header tells:
-    nothing is inflated on the way to the log, so whether the rest is whole is for consumers to find out.
+    """Check the size and, for an uncompressed batch, the number of records.
+
+    For a compressed batch, only the frame is checked. Nothing is decompressed on the way to the log, so consumers are
+    the first to learn whether the content is intact.
 
     The records are parsed by the C library (``len`` of a repeated field builds no Python object per record) and thrown
     away. A walk over the outer tags in Python took four times as long, and would let through records that no consumer
@@ -453,7 +462,7 @@ def _parse(payload: bytes, field: str) -> types_pb2.RecordSet:
 
 
 def merge_header(stored: bytes, into: types_pb2.BatchHeader) -> None:
-    """Read the header of a stored batch, as its readers may see it: without the verdicts or ids that follow it."""
+    """Read the header of a stored batch, as its readers may see it: without the settlements or ids that follow it."""
     into.MergeFromString(stored)
     if _APPENDIX_TAG in stored:
         into.DiscardUnknownFields()
@@ -499,11 +508,11 @@ def partition_for_key(key: bytes, partitions: int) -> PartitionId:
 
 
 HEADER_BYTES = 48
-"""At least what the header of a bound batch takes, whatever is in it."""
+"""An upper bound on the header size of a batch that is merged from plain records."""
 
 
 class Sized(Protocol):
-    """Records as they are counted: a batch, or what is going to share one."""
+    """Anything with a record count and a size: a batch, or records that will be merged into one."""
 
     @property
     def payload(self) -> bytes: ...
@@ -515,12 +524,10 @@ class Sized(Protocol):
 
 @frozen
 class PlainRecords:
-    """Plain records that are not a batch yet, and how those of several requests become one.
+    """The validated records of one request, before they become a batch.
 
-    A serialised ``RecordSet`` is nothing but its records, one after the other: joining the bytes of two sets joins the
-    sets. So a leader can make one batch of many small requests without taking any of them apart.
-
-    The records of one request, every number in range.
+    A serialised ``RecordSet`` is just its records in sequence, so concatenating the bytes of two sets joins the sets. A
+    leader can therefore merge many small requests into one batch without parsing any of them.
     """
 
     payload: bytes

@@ -1,11 +1,11 @@
-"""The records of a batch, field by field: for consumers, which make an object of their own of each record.
+"""Decodes a batch by column, for consumers that build their own object for each record.
 
-To ask a parsed record for its fields takes ten times as long as to parse it, because each answer is made by a call from
-Python. So the same bytes are parsed a second time, as a message whose fields hold those of all records
-(``RecordColumns``): protobuf joins them, and one call returns a field of all records.
+Reading the fields of a parsed record takes ten times as long as parsing it, because each access is a call from Python.
+So the same bytes are parsed a second time as ``RecordColumns``, a message in which protobuf concatenates each field
+over all records. One call then returns a whole column.
 
-A joined field says which value belongs to which record only where all records have the field, or none has. Where some
-have it, the records are asked.
+A column lines up with the records only if all of them have the field, or none does. Otherwise the field is read from
+each record.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Header = tuple[str, bytes]
 
 
 class Columns(NamedTuple):
-    """The n-th element of each field belongs to the n-th record. Some of them never end: stop with `offset_deltas`."""
+    """The fields of a batch's records, as parallel columns. Some are infinite, so stop when `offset_deltas` ends."""
 
     offset_deltas: Sequence[int]
     """Distances from the offset of the batch."""
@@ -36,7 +36,7 @@ class Columns(NamedTuple):
     """None: the producer set none."""
 
     def offsets(self, base: int) -> Sequence[int]:
-        """Those of the records, if the batch has the offset `base`."""
+        """Return the offsets of the records, given the batch's base offset."""
         deltas = self.offset_deltas
         return range(base, base + len(deltas)) if isinstance(deltas, range) else [base + delta for delta in deltas]
 
@@ -83,7 +83,7 @@ def first_without_key(header: types_pb2.BatchHeader, payload: bytes) -> int | No
 
 
 def check_keys(batch: types_pb2.RecordBatch | Sequence[types_pb2.Record], field: str) -> None:
-    """Raises KeyRequired for the first record of `batch` without a key, and as ``open_records``."""
+    """Raise KeyRequired for the first record without a key. Also raises the errors of ``open_records``."""
     if isinstance(batch, types_pb2.RecordBatch):
         found = first_without_key(batch.header, batch.records)
     else:
@@ -105,7 +105,7 @@ def decode_keys(record_set: types_pb2.RecordSet, raw: bytes) -> Sequence[bytes |
 
 
 def _joined(record_set: types_pb2.RecordSet, raw: bytes) -> columns_pb2.Columns:
-    """`raw`: what `record_set` was parsed of."""
+    """Parse the columns from `raw`, the bytes that `record_set` was parsed from."""
     if record_set.ByteSize() != len(raw):
         # A field may occur several times in a record, of which the last counts. Protobuf never writes it so; joined,
         # each would be taken for that of another record.

@@ -1,9 +1,8 @@
 """Compression of a batch's records: one zstd frame (RFC 8878) or one lz4 frame, nothing before it and nothing after.
 
-A few kilobytes can inflate to gigabytes, so nothing is inflated on trust. The batch's header declares the size; that
-number is held against the limits and against what the frame says of itself first, and inflating then stops as soon as
-there is more than was declared. ``check_frame`` inflates nothing: it steps over the frame's blocks, whose headers tell
-their length, up to its end.
+A few kilobytes can decompress to gigabytes, so sizes are never trusted. The batch's header declares the size. That
+number is first checked against the limits and against the frame's own header, and decompression stops as soon as it is
+exceeded. ``check_frame`` decompresses nothing: it walks the block headers to the end of the frame.
 """
 
 from __future__ import annotations
@@ -18,8 +17,9 @@ RAW_SIZE_MAX = 64 * 1024 * 1024
 """Largest RecordSet in bytes before compression: what a consumer must be ready to hold."""
 
 BLOCKS_MAX = 65_536
-"""Of one frame. Compressors fill blocks of 64 KiB and more, or end one at each flush; to step over this many takes some
-10 ms."""
+"""The maximum number of blocks in a frame. Compressors fill blocks of 64 KiB or more, or end one at each flush. Walking
+this many takes about 10 ms.
+"""
 
 _ZSTD_LEVEL = 3
 _ZSTD_RLE, _ZSTD_RESERVED = 1, 3
@@ -28,7 +28,7 @@ _KNOWN = (types_pb2.CODEC_ZSTD, types_pb2.CODEC_LZ4)
 
 
 def codec_name(codec: int) -> str:
-    """For messages."""
+    """Return the codec's name for error messages."""
     return types_pb2.Codec.Name(codec) if codec in types_pb2.Codec.values() else f"codec {codec}"  # type: ignore[arg-type]
 
 
@@ -41,8 +41,7 @@ def compress(codec: types_pb2.Codec.ValueType, raw: bytes) -> bytes:
 
 
 def check_frame(codec: int, payload: bytes, raw_size: int, field: str) -> None:
-    """Everything that can be known of a compressed `payload` without inflating it: also that it is one frame, with
-    nothing behind it, or no reader would take it.
+    """Check a compressed `payload` without decompressing it. It must be exactly one frame, or no reader accepts it.
 
     Raises InvalidArgument (a codec or a size that is not supported) and CorruptBatch, with their paths under `field`,
     the path of the batch.
@@ -58,7 +57,7 @@ def check_frame(codec: int, payload: bytes, raw_size: int, field: str) -> None:
 
 
 def _check_declared(codec: int, payload: bytes, raw_size: int, field: str) -> None:
-    """What a frame says of itself at its beginning. Raises as `check_frame` does."""
+    """Check the frame's header. Raises as `check_frame` does."""
     if codec not in _KNOWN:
         raise InvalidArgument(f"{codec_name(codec)} is not known here", field=f"{field}.header.codec")
     if not 1 <= raw_size <= RAW_SIZE_MAX:
@@ -72,7 +71,7 @@ def _check_declared(codec: int, payload: bytes, raw_size: int, field: str) -> No
 
 
 def inflate(codec: int, payload: bytes, raw_size: int) -> bytes:
-    """What ``compress`` was given: exactly `raw_size` bytes. Never holds more than a little over that.
+    """Decompress `payload` to exactly `raw_size` bytes, using little more memory than that.
 
     Raises Unimplemented for a codec of a later version, CorruptBatch where `payload` is anything else than one whole
     frame of that size.

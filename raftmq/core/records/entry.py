@@ -1,7 +1,7 @@
-"""A log entry as it lies on disk and goes over the wire. The layout is frozen.
+"""The encoding of a log entry, on disk and on the wire. The layout must never change.
 
-A *row* is the encoded header of an entry; the records of a data entry are its *payload*, kept apart so that headers
-can be scanned without reading data. All integers are big-endian::
+A *row* is the encoded header of an entry; the records of a data entry are its *payload*, kept apart so that headers can
+be scanned without reading data. All integers are big-endian::
 
     offset size field
          0    1 format          1
@@ -20,8 +20,7 @@ can be scanned without reading data. All integers are big-endian::
         68    n inline          a data entry's serialised BatchHeader, another kind's body
       68+n    4 row_crc         CRC-32C of everything before it
 
-The chain covers the payload through its CRC. Two replicas whose chains are equal at an index have equal
-logs up to it.
+The chain covers the payload through its CRC. Two replicas whose chains are equal at an index have equal logs up to it.
 """
 
 from __future__ import annotations
@@ -46,11 +45,11 @@ _INLINE_AT = _FIXED.size + CHAIN_BYTES
 _PAYLOAD_LENGTH_AT = 52
 assert _FIXED.size == 60
 ROW_BYTES = _INLINE_AT + _CRC.size
-"""Of a row, beside what is inline."""
+"""The size of a row without its inline part."""
 
 
 class CorruptEntry(ValueError):
-    """Bytes that are not an entry, or not the entry they should be. The message says what was expected."""
+    """The bytes are not a valid entry, or not the expected one. The message says what was expected."""
 
 
 def crc32c(data: bytes) -> int:

@@ -1,12 +1,12 @@
-"""Batches as Kafka's clients make them (format 2), in the log and on their way back.
+"""Converts between Kafka's record batches (message format 2) and batches in the log.
 
 A batch goes into the log as it came. Kafka's checksum covers everything from the attributes on, and exactly these bytes
 are the entry's payload: so one CRC-32C serves both, and whoever reads the batch back needs only the 21 bytes before.
 
     base offset  length  leader epoch  magic  CRC │ attributes  last offset delta  timestamps  producer  count  records
-    made anew from the entry when it is read      │ payload: kept as it came, compressed or not
+    rebuilt from the entry whenever it's read      │ payload: kept as it came, compressed or not
 
-Records of batches that came over gRPC are written anew for Kafka's clients, and those of Kafka's batches become a
+Records of batches that came over gRPC are re-encoded for Kafka's clients, and those of Kafka's batches become a
 ``RecordSet`` for everybody else (`record_set`).
 """
 
@@ -43,7 +43,7 @@ _HEADER_TRANSACTIONAL = 1
 """``batch.FLAG_TRANSACTIONAL``."""
 EPOCH_MAX = 2**31 - 1
 SEQUENCES = 2**31
-"""Kafka's sequence numbers begin anew at 0 after so many."""
+"""Kafka's sequence numbers wrap around to 0 at this value."""
 
 _SNAPPY_FRAMES = b"\x82SNAPPY\0"
 """Java's clients put blocks of snappy behind this and two version numbers, each block with its length before it."""
@@ -139,8 +139,11 @@ def control_payload(producer_id: int, epoch: int, coordinator: int, wall_ms: int
 
 
 def length(payload: bytes) -> int:
-    """What the batch with this payload says to be long. Kafka's limit is 12 bytes more than a round number, and counts
-    12 more than this: so a batch that fits there fits here."""
+    """Return the length that the batch with this payload declares.
+
+    Kafka's limit is 12 bytes more than a round number, and Kafka counts 12 bytes more than this length. So a batch that
+    fits there fits here.
+    """
     return len(payload) + PREFIX_BYTES - _LENGTH_FROM
 
 

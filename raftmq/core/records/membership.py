@@ -1,4 +1,5 @@
-"""Configurations as bytes: the body of MEMBERSHIP entries (``raftmq.internal.v1.Membership``). Frozen.
+"""The encoding of Raft configurations, which are the body of MEMBERSHIP entries (``raftmq.internal.v1.Membership``). It
+must never change.
 
 Members are written in order of (node, store), so that equal configurations have equal bytes.
 """

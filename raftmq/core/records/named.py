@@ -1,4 +1,4 @@
-"""Batches with an id for each record, of which a leader appends only those that its partition does not know yet.
+"""Batches with a deduplication id for each record. A leader appends only the records whose ids are new.
 
 The ids stand behind the batch's header in the log, so that replicas remember them without looking into the records.
 """
@@ -16,11 +16,11 @@ from raftmq.internal.v1 import storage_pb2
 from raftmq.v1 import types_pb2
 
 RECORD_IDS_MAX = 1_000
-"""Of one batch: they lie in every scan of the log."""
+"""The maximum number of ids per batch. Every scan of the log reads them."""
 
 
 def check_record_ids(ids: Sequence[str], count: int, field: str = "record_ids") -> None:
-    """Raises InvalidArgument unless `ids` may be those of `count` records."""
+    """Raise InvalidArgument unless `ids` may be those of `count` records."""
     if len(ids) != count:
         raise InvalidArgument(f"{len(ids)} ids for {count} plain records: each needs one", field=field)
     if count > RECORD_IDS_MAX:

@@ -1,4 +1,4 @@
-"""A committed entry that must not be skipped and cannot be applied; and how bodies of entries are read."""
+"""What all state machines share: their base class, the kinds of stored rows, strict parsing and PoisonEntry."""
 
 from __future__ import annotations
 
@@ -15,39 +15,42 @@ from raftmq.core.records.entry import LogEntry
 
 
 class StateKind(IntEnum):
-    """Second part of a ``state`` key. The numbers are on disk: never change or reuse one."""
+    """The kind of a derived row, which is the second part of a ``state`` key. The numbers are on disk: never change or
+    reuse one.
+    """
 
     APPLIED = 1
     """How far the log is applied, and the numbers that go with it. One row, empty key."""
     PRODUCER = 2
-    """One row a producer; the key is its id, 8 bytes big-endian."""
+    """One row per producer; the key is its id, 8 bytes big-endian."""
     MESSAGE_ID = 3
-    """One row a message id that is remembered; the key is its number, 8 bytes big-endian."""
+    """One row per message id that is remembered; the key is its number, 8 bytes big-endian."""
     ABORTED = 4
-    """One row a transaction that was aborted; the key is the offset of its end, 8 bytes big-endian."""
+    """One row per transaction that was aborted; the key is the offset of its end, 8 bytes big-endian."""
     CONSUMER_GROUP = 16
-    """One row a consumer group; the key is its name."""
+    """One row per consumer group; the key is its name."""
     COMMITTED_OFFSET = 17
-    """One row a committed offset; the key is the group's name, the topic id and the partition."""
+    """One row per committed offset; the key is the group's name, the topic id and the partition."""
     PENDING_OFFSETS = 18
-    """One row a producer whose transaction commits offsets in a group; the key is the group's name and the producer's
-    id."""
+    """One row per producer whose transaction commits offsets in a group; the key is the group's name and the producer's
+    id.
+    """
     TRANSACTION = 19
-    """One row a transactional id; the key is the id."""
+    """One row per transactional id; the key is the id."""
     QUEUE_GROUP = 20
-    """One row a queue group; the key of it and of all of its rows begins with its number, 8 bytes big-endian."""
+    """One row per queue group; the key of it and of all of its rows begins with its number, 8 bytes big-endian."""
     QUEUE_OPEN = 21
-    """One row a page of offsets that are open in a group; the number of the page follows."""
+    """One row per page of offsets that are open in a group; the number of the page follows."""
     QUEUE_LEASE = 22
-    """One row a lease; its number follows."""
+    """One row per lease; its number follows."""
     QUEUE_RECORDS = 23
-    """One row a page of records of which a group knows something; the number of the page follows."""
+    """One row per page of records of which a group knows something; the number of the page follows."""
     QUEUE_PARKED = 24
-    """One row a parked record; its offset follows."""
+    """One row per parked record; its offset follows."""
     QUEUE_PROCESSED = 25
-    """One row a key that was processed; its number follows."""
+    """One row per key that was processed; its number follows."""
     QUEUE_HELD = 26
-    """One row a record that outlives the log; the key is its offset alone, 8 bytes big-endian."""
+    """One row per record that outlives the log; the key is its offset alone, 8 bytes big-endian."""
     METADATA = 32
     """All rows of the controller's group; ``metadata/rows.py`` describes their keys."""
 
@@ -56,7 +59,7 @@ class TopicKind(IntEnum):
     """Chooses the state machine of a topic's partitions. The numbers are on disk: never change or reuse one."""
 
     RECORDS = 0
-    """Of users."""
+    """An ordinary topic that holds users' records."""
     CONSUMER_GROUPS = 1
     """Internal: each partition coordinates the consumer groups whose names hash to it."""
     TRANSACTIONS = 2
@@ -79,7 +82,9 @@ def poison(entry: LogEntry, reason: str) -> PoisonEntry:
 
 
 class StateMachine:
-    """What every replica knows of its group's log, as far as it is applied. Not thread-safe; performs no IO."""
+    """The base class of the state that a replica derives from its applied log. It does no I/O and is not
+    thread-safe.
+    """
 
     def __init__(self) -> None:
         self.applied_index = LogIndex(0)
@@ -100,13 +105,13 @@ class StateMachine:
 
     @property
     def whole_from(self) -> Offset:
-        """From here on no record is missing: what lies before was removed, or replaced by a newer record of its key."""
+        """The offset from which no record is missing. Earlier ones may have been trimmed or compacted away."""
         return self.log_start_offset
 
     def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]]) -> None:
-        """Take over the rows of an earlier run (none: an empty log), as they were at their applied index.
+        """Restore the state from stored rows, as of their applied index. No rows mean an empty log.
 
-        Raises CorruptState where they cannot have been written by one.
+        Raises CorruptState if no state machine could have written them.
         """
         assert self.applied_index == 0, "restore comes before the first entry"
         try:
@@ -119,11 +124,11 @@ class StateMachine:
 
 
 class CorruptState(ValueError):
-    """Stored rows of derived state that cannot be what a state machine wrote. The message says why."""
+    """The stored rows of derived state are damaged. The message says how."""
 
 
 def parse_strictly(message_class: type[MessageT], body: bytes) -> MessageT:
-    """A message of `message_class`; a field that this version does not know is an error, not something to ignore.
+    """Parse a message, and treat any field that this release does not know as an error.
 
     Raises ValueError with a reason.
     """

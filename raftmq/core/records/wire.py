@@ -67,7 +67,7 @@ HEADER_VALUE_BYTES_MAX = 64 * 1024
 
 
 def encode_record(key: bytes | None, value: bytes | None, timestamp_ms: int = 0) -> bytes:
-    """The bytes by which a record without headers makes a ``RecordSet`` longer. `timestamp_ms`: not below 0."""
+    """Encode a record without headers as an element of a ``RecordSet``. `timestamp_ms` must not be negative."""
     if timestamp_ms == 0 and value is not None:
         if key is None:
             return _before_value(len(value)) + value
@@ -89,8 +89,10 @@ def encode_with_headers(key: bytes | None, value: bytes | None, headers: bytes, 
 
 
 def encode_headers(headers: Sequence[tuple[str, bytes]]) -> bytes | None:
-    """For ``encode_with_headers``. None: they are beyond a limit, or anything but a list or tuple of pairs of a text
-    and bytes; whoever asks finds out what is wrong."""
+    """Encode headers for ``encode_with_headers``.
+
+    Return None if they exceed a limit or are not a list or tuple of (str, bytes) pairs. The caller diagnoses the error.
+    """
     if type(headers) not in (tuple, list) or len(headers) > RECORD_HEADERS_MAX:
         return None
     parts: list[bytes] = []
@@ -156,7 +158,7 @@ _RECORD, _HEADER = 1 << 3 | _BYTES, 3 << 3 | _BYTES
 
 
 def check_element_count(raw: bytes, count: int) -> None:
-    """Raises CorruptBatch where `raw`, a serialised ``RecordSet``, has more than ELEMENTS_MAX records and headers, or
+    """Raise CorruptBatch where `raw`, a serialised ``RecordSet``, has more than ELEMENTS_MAX records and headers, or
     where it has very many and not `count` records.
 
     No record or header begins without its tag, though the tag's byte may be anything else as well. So those bytes are
@@ -174,7 +176,7 @@ def check_element_count(raw: bytes, count: int) -> None:
 
 
 def _count_elements(raw: bytes, count: int) -> None:
-    """Raises CorruptBatch with the first element too many; IndexError where the bytes end early."""
+    """Walk the elements. Raises CorruptBatch at the first one too many, and IndexError if the bytes end early."""
     at = record_ends = records = headers = 0
     stop = len(raw)
     while at < stop:

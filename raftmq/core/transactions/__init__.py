@@ -1,5 +1,5 @@
-"""Who coordinates a transaction, and whether it is committed: one entry of a log decides. Pure.
+"""The deterministic state of transaction coordinators. One log entry decides whether a transaction commits.
 
-Ids of transactions hash to the partitions of an internal topic, as names of consumer groups do to another one. The
-leader of such a partition coordinates the transactions of its ids (``raftmq.node.coordinator.transactions``).
+Transactional ids hash to the partitions of an internal topic, as the names of consumer groups do. The leader of such a
+partition coordinates the transactions of its ids (``raftmq.node.coordinator.transactions``).
 """

@@ -1,7 +1,8 @@
-"""Commands of transactions: bodies of COMMAND entries. Frozen per version; a new command needs a new version.
+"""The commands of transaction coordinators, which are the bodies of COMMAND entries.
 
-One entry holds what came in one pass of the leader's loop. Each change is a request: what becomes of it is decided when
-it is applied, by every replica alike.
+The format of each version must never change, so a new command needs a new version. One entry holds the changes that
+arrived in one pass of the leader's event loop. The outcome of each is decided when it is applied, identically on every
+replica.
 """
 
 from __future__ import annotations
@@ -18,17 +19,17 @@ from raftmq.internal.v1 import storage_pb2, transactions_pb2
 
 VERSION = 1
 NUMBERED_VERSION = 2
-"""Of commands about an end that has a number, or is to get one."""
+"""The version of commands about an end that has a number, or is to get one."""
 
 
 @frozen
 class TakeOver:
-    """See ``transaction.take_over``."""
+    """Gives a transactional id to a new producer. See ``transaction.take_over``."""
 
     timeout_ms: int
     new_producer_id: ProducerId
     expected_producer_id: int = 0
-    """0: whoever has the id."""
+    """The producer that must currently hold the id. 0 accepts any."""
     expected_epoch: int = 0
 
 
@@ -53,7 +54,7 @@ class End:
 
 @frozen
 class Abort:
-    """`producer_id` 0: whatever is open."""
+    """Aborts the open transaction of this producer, or of any producer if `producer_id` is 0."""
 
     new_producer_id: ProducerId
     producer_id: int = 0
@@ -62,7 +63,7 @@ class Abort:
 
 @frozen
 class Finish:
-    """All parts know the end of this producer's transaction."""
+    """Records that all participants know how this producer's transaction ended."""
 
     producer_id: int
     producer_epoch: int
@@ -71,7 +72,7 @@ class Finish:
 
 @frozen
 class Forget:
-    """The id goes, if it has not been used after this log tick."""
+    """Expires a transactional id that has not been used after this log tick."""
 
     unused_since: int
 
@@ -81,14 +82,14 @@ Change = TakeOver | Enlist | End | Abort | Finish | Forget
 
 @frozen
 class Trim:
-    """Entries before `raft_start` are needed by nobody: what they led to is in the state."""
+    """Allows the entries before `raft_start` to be removed, since the state contains their effects."""
 
     raft_start: LogIndex
 
 
 @frozen
 class Changes:
-    """Each with its transactional id."""
+    """The changes of one entry, each with its transactional id."""
 
     changes: tuple[tuple[str, Change], ...]
 
@@ -103,7 +104,7 @@ _FIELDS = {cls: name for name, cls in _CLASSES.items()}
 
 
 def version_of(command: TransactionsCommand) -> int:
-    """The one version in which `command` may be proposed, once the cluster version allows it."""
+    """Return the only version in which `command` may be proposed, once the cluster version allows it."""
     changes = command.changes if isinstance(command, Changes) else ()
     return NUMBERED_VERSION if any(_is_numbered(change) for _, change in changes) else VERSION
 
@@ -123,7 +124,7 @@ def encode(command: TransactionsCommand) -> bytes:
 
 
 def decode(body: bytes, version: int) -> TransactionsCommand:
-    """The command in an entry's body. Raises PoisonEntry where this version does not understand all of it."""
+    """Decode an entry's body. Raises PoisonEntry if this release does not understand all of it."""
     if not VERSION <= version <= NUMBERED_VERSION:
         raise PoisonEntry(
             f"a command of version {version}; this node understands {NUMBERED_VERSION} and must be upgraded"
@@ -138,7 +139,7 @@ def decode(body: bytes, version: int) -> TransactionsCommand:
 
 
 def _read(message: transactions_pb2.TransactionsCommand) -> TransactionsCommand:
-    """Raises ValueError."""
+    """Convert a message to its command. Raises ValueError if it is invalid."""
     match message.WhichOneof("command"):
         case "trim":
             return Trim(LogIndex(message.trim.raft_start))

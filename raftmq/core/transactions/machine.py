@@ -1,6 +1,6 @@
-"""The state machine of a Raft group of transactions: what its committed log, applied in order, amounts to.
+"""The state machine of a transaction coordinator, which applies its committed log in order.
 
-As with consumer groups, the log is of no use once it is applied: everything that it led to is in the derived state.
+As with consumer groups, the log is not needed once it is applied, because the derived state contains all its effects.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from raftmq.internal.v1 import storage_pb2, transactions_pb2
 
 APPLIED_KEY = b""
 IDS_MAX = 100_000
-"""Of one coordinator. Every replica holds them in memory."""
+"""The maximum number of transactional ids per coordinator. Every replica holds them in memory."""
 
 StateRow = tuple[StateKind, bytes, bytes | None]
 Result = RaftmqError | Transaction | None
-"""What became of a change: refused; or the id as it is now. None: it is forgotten."""
+"""The result of a change: an error, the new state of the id, or None if the id was forgotten."""
 
 
 class TransactionsMachine(StateMachine):
     """The transactional ids of one coordinator.
 
-    PoisonEntry from `apply` means that the Raft group must stop on this node. The state is as it was before.
+    If `apply` raises PoisonEntry, the state is unchanged and the Raft group must stop on this node.
     """
 
     def __init__(self) -> None:
@@ -38,7 +38,7 @@ class TransactionsMachine(StateMachine):
         self.transactions: dict[str, Transaction] = {}
         """By id."""
         self.unsettled: dict[str, None] = {}
-        """Ids whose transaction is open, or has parts that have yet to hear of its end; the longest so is first."""
+        """The ids whose transaction is open or has participants that do not know its end yet, oldest first."""
         self._dirty: set[str] = set()
         self._taken_index = LogIndex(0)
 
@@ -58,7 +58,7 @@ class TransactionsMachine(StateMachine):
         self._dirty.clear()
 
     def take_rows(self) -> list[StateRow]:
-        """Rows that changed since the last call, in order of (kind, key); to be written in one batch."""
+        """Return the rows that changed since the last call, sorted by (kind, key). Write them in one batch."""
         if self._taken_index == self.applied_index:
             return []
         self._taken_index = self.applied_index
@@ -70,7 +70,7 @@ class TransactionsMachine(StateMachine):
         return taken
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Everything that there is, in order of (kind, key): what ``restore`` needs to come to this very state."""
+        """Return all rows, sorted by (kind, key). ``restore`` rebuilds exactly this state from them."""
         rows = sorted((name.encode(), known) for name, known in self.transactions.items())
         return [self._applied_row(), *((StateKind.TRANSACTION, key, _encode(known)) for key, known in rows)]
 
@@ -83,8 +83,7 @@ class TransactionsMachine(StateMachine):
     # -- applying --------------------------------------------------------------------------------------------------
 
     def apply(self, entry: LogEntry) -> list[Result]:
-        """Apply a committed entry; returns what became of each of its changes. Raises PoisonEntry; nothing has changed
-        then."""
+        """Apply a committed entry and return the result of each change. If it raises PoisonEntry, nothing changed."""
         assert entry.index == self.applied_index + 1, f"entry {entry.index} cannot follow {self.applied_index}"
         if entry.log_tick < self.log_tick or entry.wall_ms < self.wall_ms:
             raise poison(entry, "goes back in time")
@@ -110,7 +109,9 @@ class TransactionsMachine(StateMachine):
         return results
 
     def decide(self, name: str, change: Change, now: Moment) -> Transaction | None:
-        """What `change` would make of the id, applied now. None: it is forgotten. Raises what it is refused with."""
+        """Return the state that `change` would give the id now, or None if it is forgotten. Raises if it is
+        rejected.
+        """
         known = self.transactions.get(name)
         match change:
             case commands.TakeOver(timeout_ms, new_id, producer_id, epoch):
@@ -140,7 +141,7 @@ class TransactionsMachine(StateMachine):
                 return transaction.finish(known, last, now) if last is not None and is_last else known
 
     def _change(self, name: str, change: Change, now: Moment) -> Result:
-        """Decide one change. Whatever refuses it has changed nothing."""
+        """Apply one change. A rejected change leaves the state as it was."""
         try:
             after = self.decide(name, change, now)
         except RaftmqError as error:
@@ -180,7 +181,7 @@ def _encode(known: Transaction) -> bytes:
 
 
 def _decode(value: bytes) -> Transaction:
-    """Raises ValueError."""
+    """Decode a transaction row. Raises ValueError if it is invalid."""
     row = parse_strictly(transactions_pb2.TransactionRow, value)
     ended = None
     if row.HasField("ended"):

@@ -1,15 +1,15 @@
-"""One transactional id: who may use it, what belongs to its open transaction, and how the last one ended.
+"""The state of one transactional id: its producer, the participants of its open transaction, and the last outcome.
 
-    EMPTY ──enlist──> OPEN ──end──> COMMITTING, ABORTING ──all parts know──> COMMITTED, ABORTED ──enlist──> OPEN
+    EMPTY ──enlist──> OPEN ──end──> COMMITTING, ABORTING ──finish──> COMMITTED, ABORTED ──enlist──> OPEN
 
-``end`` is the decision. Before it nothing of the transaction counts, wherever it lies; after it all of it does, or
-nothing: the parts only have yet to hear of it. Its user may die at any moment, and so may the coordinator: what it has
-to go on with is this state.
+The participants are partitions and consumer groups. ``end`` is the commit point. Before it, nothing of the transaction
+takes effect anywhere. After it, all or nothing does, and the participants only have to be notified. The producer and
+the coordinator may crash at any moment, and this state is all that a new coordinator has to continue from.
 
-Each end gives the user the next epoch, and so does taking the id over. Whatever names an earlier epoch is refused, here
-and in the parts: that is what keeps a process that was taken for dead from doing anything more.
+Each end moves the producer to the next epoch, and so does taking over the id. The coordinator and the participants
+reject requests with an earlier epoch, which fences a zombie producer.
 
-Every function here returns the next state, or raises what refuses the change, which has changed nothing then.
+Every function here returns the next state, or raises the error that rejects the change and changes nothing.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from raftmq.core.consumer_groups.types import TopicPartition
 from raftmq.errors import FencedProducer, NotReady, PreconditionFailed, TransactionAborted
 
 EPOCH_MAX = 32_767
-"""Kafka's clients have two bytes for it. Who reaches it gets another producer id."""
+"""Kafka clients store the epoch in two bytes. A producer that reaches the limit gets a new producer id."""
 PARTS_MAX = 10_000
-"""Partitions of one transaction."""
+"""The maximum number of partitions in one transaction."""
 GROUPS_MAX = 100
-"""Consumer groups whose offsets one transaction commits."""
+"""The maximum number of consumer groups whose offsets one transaction commits."""
 RETRY_MS = 5
-"""When to ask again while the last end is on its way."""
+"""The retry delay while the previous transaction is still ending."""
 
 
 class State(IntEnum):
-    """Numbers as in ``raftmq.v1.TransactionState``; they are on disk."""
+    """The state of a transactional id. The numbers are those of ``raftmq.v1.TransactionState``, and are on disk."""
 
     EMPTY = 1
     OPEN = 2
@@ -46,12 +46,12 @@ class State(IntEnum):
 
     @property
     def is_ending(self) -> bool:
-        """Decided, and not all parts know."""
+        """Whether the outcome is decided but not all participants know it yet."""
         return self in (State.COMMITTING, State.ABORTING)
 
 
 class Moment(NamedTuple):
-    """The stamps of the entry that brings a change."""
+    """The timestamps of the entry that carries a change."""
 
     log_tick: int
     wall_ms: int
@@ -63,17 +63,19 @@ class End:
 
     producer_id: ProducerId
     epoch: int
-    """Of the transaction."""
+    """The epoch of the transaction."""
     commit: bool
     epoch_after: int
-    """In which its producer is from there on: what the parts are told."""
+    """The producer's epoch from then on, which is sent to the participants."""
     number: int = 0
-    """Which of the ends that keep this epoch it is, from 1. 0: it does not keep it, or the cluster was too old.
+    """The position of this end, from 1, among those that keep this epoch. It is 0 if the end does not keep the epoch,
+    or if the cluster version was too old.
 
-    An end is told again where an answer is lost, and by every new coordinator, so it can reach a part at any later
-    time. Each part writes the number down before it answers, also where it has nothing open, and the next transaction
-    begins only once all have answered. So wherever a later transaction is open, an earlier end is known by its number,
-    and ends nothing."""
+    An end is resent when a response is lost, and by every new coordinator, so it can reach a participant at any later
+    time. Each participant logs the number before it responds, even if it has nothing open, and the next transaction
+    begins only after all have responded. So wherever a later transaction is open, an earlier end is recognized by its
+    number and ends nothing.
+    """
 
     def is_of(self, producer_id: int, epoch: int) -> bool:
         return (self.producer_id, self.epoch) == (producer_id, epoch)
@@ -81,7 +83,7 @@ class End:
 
 @frozen
 class Transaction:
-    """An id. `producer_id` and `epoch` are those of its next, or open, transaction."""
+    """The state of a transactional id. `producer_id` and `epoch` are those of its open or next transaction."""
 
     producer_id: ProducerId
     epoch: int
@@ -101,17 +103,21 @@ class Transaction:
         return (self.producer_id, self.epoch) == (producer_id, epoch)
 
     def is_overdue(self, log_tick: int) -> bool:
-        """It is open for longer than its user wanted."""
+        """Return whether the transaction has been open for longer than its timeout."""
         return self.state is State.OPEN and log_tick - self.started_tick >= self.timeout_ms
 
 
 def take_over(
     known: Transaction | None, expected: tuple[int, int] | None, new_id: ProducerId, timeout_ms: int, now: Moment
 ) -> Transaction:
-    """A user begins with the id, or begins anew. `expected`: only if the id still has this producer and epoch, or has
-    had them last, and nobody has taken it over since: whoever was not told how its transaction ended goes on so.
-    `new_id`: in case that another producer id is needed. Raises NotReady while something is open, or about to end: that
-    has to be aborted before."""
+    """Give the id to a producer that starts or restarts.
+
+    With `expected`, this succeeds only if the id has that producer and epoch, or had them last and nobody has taken it
+    over since. That lets a producer continue when it never learned how its transaction ended. `new_id` is used if
+    another producer id is needed.
+
+    Raises NotReady while a transaction is open or ending. An open one must be aborted first.
+    """
     if known is None:
         if expected is not None:
             raise FencedProducer("this id has no such producer (any more)", field="producer_id")
@@ -119,14 +125,14 @@ def take_over(
     last = known.ended
     goes_on = expected is not None and last is not None and last.is_of(*expected)
     if known.state is State.EMPTY and goes_on:
-        return known  # the same call again, whose answer was lost
+        return known  # a retry after a lost response
     if expected is not None and not goes_on and not known.is_of(*expected):
         raise FencedProducer("another process has taken this id over", field="producer_id")
     if known.state is State.OPEN or known.state.is_ending:
         raise NotReady("the transaction before is being ended", retry_after_ms=RETRY_MS)
     producer_id, epoch = _after(known.producer_id, known.epoch, new_id)
     if not goes_on:
-        # A former user that asks for its last end again must not be told who the new one is, or it goes on as that one.
+        # A former producer that repeats its last end must not learn the new identity, or it would continue under it.
         last = None if expected is None else End(known.producer_id, known.epoch, False, epoch)
     return replace(
         known, producer_id=producer_id, epoch=epoch, timeout_ms=timeout_ms, state=State.EMPTY, used_tick=now.log_tick,
@@ -142,7 +148,7 @@ def enlist(
     groups: Iterable[str],
     now: Moment,
 ) -> Transaction:
-    """These parts belong to the open transaction, which begins with the first of them."""
+    """Add partitions and groups to the open transaction. The first of them opens it."""
     expect_user(known, producer_id, epoch)
     if known.state.is_ending:
         raise NotReady("the transaction before is being ended", retry_after_ms=RETRY_MS)
@@ -158,11 +164,11 @@ def enlist(
 
 
 def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep_epoch: bool = False) -> Transaction:
-    """The transaction is committed, or aborted. `asked.epoch_after` means nothing; `asked.number` is that of
-    ``next_number``, or 0.
+    """Commit or abort the transaction. `asked.epoch_after` is ignored, and `asked.number` is ``next_number`` or 0.
 
-    The same end once more changes nothing. The other one is refused: it was decided. Raises NotReady where the
-    transaction before is about to end."""
+    Repeating the same end changes nothing. The opposite end is rejected, because the outcome is decided. Raises
+    NotReady while the previous transaction is still ending.
+    """
     last = known.ended
     if not known.is_of(asked.producer_id, asked.epoch) or known.state is not State.OPEN:
         if last is not None and last.is_of(asked.producer_id, asked.epoch):
@@ -172,26 +178,29 @@ def end(known: Transaction, asked: End, new_id: ProducerId, now: Moment, *, keep
                 raise PreconditionFailed("the transaction was committed", field="transaction")
             raise TransactionAborted("it took too long, or somebody has aborted it", field="transaction")
         expect_user(known, asked.producer_id, asked.epoch)
-        if known.state.is_ending:  # this one is empty; the parts of the one before still have to hear of their end
+        if known.state.is_ending:  # this one is empty, and the previous one is still notifying its participants
             raise NotReady("the transaction before is being ended", retry_after_ms=RETRY_MS)
     return _decided(known, asked.commit, new_id, now, keep_epoch=keep_epoch, number=asked.number)
 
 
 def next_number(known: Transaction, *, may_begin: bool) -> int:
-    """Of the next end that keeps the epoch. `may_begin`: its coordinator knows that the cluster has numbers. Once an
-    end has had one, so have those that follow: the next coordinator may have yet to hear of the cluster's version."""
+    """Return the number of the next end that keeps the epoch.
+
+    `may_begin` means that the coordinator knows that the cluster version allows numbers. Once an end has had a number,
+    all later ones get one too, because the next coordinator may not have learned the cluster version yet.
+    """
     last = known.ended
     before = last.number if last is not None and last.is_of(known.producer_id, known.epoch) else 0
     return before + 1 if before or may_begin else 0
 
 
 def abort(known: Transaction, new_id: ProducerId, now: Moment) -> Transaction:
-    """Whatever is open is aborted, and its user can do no more. Unchanged where nothing is."""
+    """Abort the open transaction and fence its producer. Nothing changes if none is open."""
     return _decided(known, False, new_id, now, keep_epoch=False) if known.state is State.OPEN else known
 
 
 def finish(known: Transaction, last: End, now: Moment) -> Transaction:
-    """All parts know of `last`. Unchanged if they did."""
+    """Record that all participants know the end `last`. Repeating this changes nothing."""
     if known.ended != last or not known.state.is_ending:
         return known
     state = State.COMMITTED if known.state is State.COMMITTING else State.ABORTED
@@ -199,7 +208,7 @@ def finish(known: Transaction, last: End, now: Moment) -> Transaction:
 
 
 def expect_user(known: Transaction, producer_id: int, epoch: int) -> None:
-    """Raises FencedProducer."""
+    """Raise FencedProducer unless this producer and epoch hold the id."""
     if not known.is_of(producer_id, epoch):
         raise FencedProducer(
             "another process has taken this transactional id over, or the transaction took too long",
@@ -227,5 +236,5 @@ def _decided(
 
 
 def _after(producer_id: ProducerId, epoch: int, new_id: ProducerId) -> tuple[ProducerId, int]:
-    """The last epoch is never a user's: parts are in it once the one before has ended."""
+    """Return the next producer id and epoch. The last epoch is reserved for participants, after the final end."""
     return (producer_id, epoch + 1) if epoch + 1 < EPOCH_MAX else (new_id, 0)

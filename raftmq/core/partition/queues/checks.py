@@ -1,4 +1,4 @@
-"""What holds for every queue group, whatever has happened to it."""
+"""Invariant checks for queue groups."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ from raftmq.core.partition.queues.offset_set import OffsetSet
 
 
 def check_group(group: QueueGroup, now: Now) -> None:
-    """Every record is in exactly one state, all numbers add up, and the index is what follows from the stored state.
-    Raises AssertionError. It looks at every open record: for tests and simulation."""
+    """Check that every record is in exactly one state, all numbers add up, and the index is what follows from the
+    stored state. Raises AssertionError otherwise. This visits every open record, so it is meant for tests and
+    simulation.
+    """
     _check_states(group)
     check_numbers(group)
     _check_index(group, now)

@@ -1,4 +1,4 @@
-"""Ops on queue groups as they are in the log: frozen for each version of commands."""
+"""The encoding of queue ops in the log. The format of each command version must never change."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Ops on the queue groups of a partition, and their answers.
+"""The operations (ops) on a partition's queue groups, and their results.
 
-An op is a request. Leaders propose any number of them in one entry (``QueueCommand``); what becomes of each is decided
-when the entry is applied, in order, by the entry's own stamps, by every replica alike, and answers each of them. An op
-that is refused has changed nothing.
+A leader proposes any number of ops in one entry (``QueueCommand``). They are decided in order when the entry is
+applied, using the entry's own timestamps, so every replica computes the same result for each. A rejected op changes
+nothing.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from raftmq.common.ids import LeaseId, Offset, ProducerId, QueueId
 from raftmq.core.partition.queues.settings import QueueSettings
 
 SECRET_BYTES = 16
-"""Of a lease: random, made by the leader, known to the worker only."""
+"""The length of a lease's random secret, which the leader generates and gives only to the worker."""
 GRANT_MAX = 10_000
-"""Most records of one grant."""
+"""The maximum number of records in one grant."""
 REASON_BYTES_MAX = 256
 ERROR_BYTES_MAX = 4096
 PROCESSED_KEY_BYTES_MAX = 256
@@ -29,9 +29,9 @@ class SettleKind(IntEnum):
 
     ACK = 1
     RELEASE = 2
-    """Ready again at once; it counts as no failure."""
+    """The record is ready again at once, and no failure is counted."""
     RETRY = 3
-    """It failed: ready again after the back-off, or parked or dropped if it has failed too often."""
+    """The record failed. It is ready again after the back-off, or is parked or dropped if it has failed too often."""
     PARK = 4
     """Not delivered any more until it is redriven."""
 
@@ -41,9 +41,9 @@ class SettleKind(IntEnum):
 
 @frozen
 class Configure:
-    """Make the group, which begins at `start` or at the offset nearest to it in the log, or change its settings.
+    """Create the group at `start`, or at the nearest offset in the log, or change the group's settings.
 
-    Answer: Done; Refused STALE where the settings here are as new or newer.
+    The result is Done, or Rejected(STALE) if the current settings are at least as new.
     """
 
     group: QueueId
@@ -53,47 +53,49 @@ class Configure:
 
 @frozen
 class Remove:
-    """Remove the group with all of its state. Answer: Done."""
+    """Remove the group with all of its state. The result is Done."""
 
     group: QueueId
 
 
 @frozen
 class DeliveryOptions:
-    """Of a record with a priority or with times of its own."""
+    """The priority, delivery time and expiry time of a record that has any of them."""
 
     offset: Offset
     priority: int = 0
     """0 to 9; the highest is delivered first."""
     deliver_at_ms: int = 0
-    """Wall milliseconds: not before; 0: at once."""
+    """The earliest delivery time, in wall-clock milliseconds. 0 means immediately."""
     expires_at_ms: int = 0
-    """Wall milliseconds: not from then on; 0: it never expires."""
+    """The expiry time, in wall-clock milliseconds. 0 means never."""
 
 
 @frozen
 class Enqueue:
-    """Records [first, next) are made known to the group.
+    """Add the records in [first, next) to the group.
 
-    Answer: Done; Refused STALE where `first` is not exactly its frontier, or `next` is not committed.
+    The result is Done, or Rejected(STALE) if `first` is not the group's frontier or `next` is not committed.
     """
 
     group: QueueId
     first: Offset
     next: Offset
     keys: Sequence[int] = ()
-    """64-bit hash of each record's key, 0: none; or empty: no record has one. Only groups ordered by key need them."""
+    """A 64-bit hash of each record's key, or 0 for no key. Empty if no record has one. Only key ordering needs it."""
     lanes: Sequence[int] = ()
-    """64-bit hash of what each record's turn goes by; or empty: all 0. Only fair groups need them."""
+    """A 64-bit hash of each record's lane for fair delivery. Empty if all are 0. Only fair groups need it."""
     options: Sequence[DeliveryOptions] = ()
-    """Of records that have any, by offset."""
+    """The options of the records that have any, in offset order."""
     hidden: Sequence[int] = ()
-    """Offsets without a message, ascending: ends of transactions, and what was aborted. They are final at once."""
+    """The offsets of transaction markers and aborted records, ascending. They hold no message and are closed at
+    once.
+    """
 
 
 @frozen
 class Grant:
-    """Lease up to `max` ready records to `worker`. Answer: Granted, perhaps without records."""
+    """Lease up to `max` ready records to `worker`. The result is Granted, perhaps without records."""
 
     group: QueueId
     worker: str
@@ -102,14 +104,14 @@ class Grant:
     secret: bytes
     """SECRET_BYTES of randomness."""
     lease_ms: int = 0
-    """0: as the group's settings say."""
+    """The duration of the lease. 0 uses the group's setting."""
     run_max: int = 0
-    """In a group ordered by key: up to so many records of one key, each behind the one before. 0: one."""
+    """In a group ordered by key, the maximum number of consecutive records of one key to grant. 0 means one."""
 
 
 @frozen
 class Settle:
-    """Settle records of one lease. Answer: Settled, with a status for each."""
+    """Settle records of one lease. The result is Settled, with a status for each."""
 
     group: QueueId
     lease: LeaseId
@@ -117,22 +119,23 @@ class Settle:
     kind: SettleKind
     offsets: Sequence[int]
     delay_ms: int | None = None
-    """Of a RETRY; None: the group's backoff."""
+    """The delay of a RETRY. None uses the group's back-off."""
     reason: str = ""
-    """Of a PARK, or of a RETRY that leads to one."""
+    """The reason for a PARK, or for a RETRY that parks the record."""
     error: str = ""
     processed_keys: Sequence[bytes] = ()
-    """Of an ACK: empty, or one for each offset (empty: none)."""
+    """For an ACK, either empty or one key per offset. An empty key means that the record has none."""
     undelivered: bool = False
-    """Of a RELEASE: nobody has seen the records, so that it counts as no delivery."""
+    """For a RELEASE, whether the records never reached a consumer, so that no delivery is counted."""
 
 
 @frozen
 class Reserve:
-    """Records of one lease are acknowledged if a producer's transaction is committed, and given back if it is aborted.
-    Until then they stay leased, whatever the deadline was.
+    """Acknowledge records of one lease in a producer's transaction.
 
-    Answer: Settled, with OK, DUPLICATE or LEASE_EXPIRED for each; Refused FENCED where the transaction has ended.
+    They are acknowledged if it commits and released if it aborts. Until then they stay leased, regardless of the
+    deadline. The result is Settled, with OK, DUPLICATE or LEASE_EXPIRED for each record, or Rejected(FENCED) if the
+    transaction has ended.
     """
 
     group: QueueId
@@ -145,7 +148,7 @@ class Reserve:
 
 @frozen
 class Extend:
-    """Let a lease end `lease_ms` from now, if that is later than before. Answer: Extended; Refused LEASE_EXPIRED."""
+    """Extend a lease to `lease_ms` from now, if that is later. The result is Extended or Rejected(LEASE_EXPIRED)."""
 
     group: QueueId
     lease: LeaseId
@@ -155,8 +158,10 @@ class Extend:
 
 @frozen
 class Retime:
-    """These records of a lease are leased until `lease_ms` from now, whether that is sooner or later than before, and
-    whatever becomes of the others. Their tokens stay the same. Answer: Retimed."""
+    """Give some records of a lease their own deadline, `lease_ms` from now, which may be sooner or later than before.
+
+    They no longer depend on the rest of the lease, and their tokens stay the same. The result is Retimed.
+    """
 
     group: QueueId
     lease: LeaseId
@@ -167,8 +172,9 @@ class Retime:
 
 @frozen
 class Seek:
-    """Begin again at `offset`, or at the offset nearest to it in the log: leases end, parked records and processed keys
-    are forgotten. Settings and totals stay. Answer: Sought."""
+    """Restart the group at `offset`, or at the offset nearest to it in the log: leases end, parked records and
+    processed keys are forgotten. Settings and totals stay. The result is Sought.
+    """
 
     group: QueueId
     offset: Offset
@@ -176,14 +182,14 @@ class Seek:
 
 @frozen
 class Resume:
-    """Close the circuit breaker. Answer: Done."""
+    """Close the circuit breaker. The result is Done."""
 
     group: QueueId
 
 
 @frozen
 class Redrive:
-    """Deliver parked records again. Their failures and their time of expiry are forgotten. Answer: Redriven."""
+    """Deliver parked records again. Their failures and their time of expiry are forgotten. The result is Redriven."""
 
     group: QueueId
     offsets: Sequence[int]
@@ -191,8 +197,10 @@ class Redrive:
 
 @frozen
 class Routed:
-    """Parked records were copied to the dead-letter topic; `remove`: they are final here. Ignores records that are not
-    parked. Answer: Done."""
+    """Record that parked records were copied to the dead-letter topic, and close them if `remove` is set.
+
+    Records that are not parked are ignored. The result is Done.
+    """
 
     group: QueueId
     offsets: Sequence[int]
@@ -204,9 +212,9 @@ class Routed:
 
 @frozen
 class Cancel:
-    """Do not deliver a record that is not due yet, nor later.
+    """Cancel the delivery of a scheduled record that is not due yet.
 
-    Answer: Done; Refused UNKNOWN_RECORD, or NOT_WAITING where it is due, was delivered, or is final.
+    The result is Done, Rejected(UNKNOWN_RECORD), or Rejected(NOT_WAITING) if the record is due, delivered or closed.
     """
 
     group: QueueId
@@ -215,8 +223,11 @@ class Cancel:
 
 @frozen
 class Drop:
-    """The group is deeper than its limit: known records before `below`, and those at `offsets`, become final, unless
-    they are leased or wait for a time. Answer: Overflowed."""
+    """Drop records from a group that exceeds its depth limit.
+
+    This takes the enqueued records before `below` and those at `offsets`, unless they are leased or delayed. The result
+    is Overflowed.
+    """
 
     group: QueueId
     below: Offset = Offset(0)
@@ -229,15 +240,17 @@ class Cause(IntEnum):
     EXPIRED = 1
     """They are older than the group allows. Leased ones expire when they come back; redriven ones never do."""
     OVERFLOWED = 2
-    """Of the ready and waiting ones, all but the newest ``keep`` are too many."""
+    """The group is too deep. Only the newest ``keep`` ready and waiting records stay."""
     PURGED = 3
 
 
 @frozen
 class Sweep:
-    """Records before `below` that are neither leased nor parked become final, or are parked if the group's settings say
-    so for this cause; a limited number at a time. Unseen ones go as well, if they are expired or purged, and not to be
-    parked. Answer: Swept."""
+    """Close a limited number of the records before `below` that are neither leased nor parked.
+
+    They are parked instead if the group's settings say so for this cause. Records that are not enqueued yet are taken
+    too if they are expired or purged, unless they would be parked. The result is Swept.
+    """
 
     group: QueueId
     cause: Cause
@@ -249,7 +262,7 @@ class Sweep:
 class Hold:
     """Keep a record beside the log while it is open in any group, so that the log can be trimmed.
 
-    Answer: Done; Refused NOT_NEEDED where no group has it open, or the log has lost it already.
+    The result is Done, or Rejected(NOT_NEEDED) if no group has the record open or it was trimmed already.
     """
 
     offset: Offset
@@ -299,7 +312,7 @@ def bytes_at_most(op: QueueOp) -> int:
 
 @frozen
 class QueueCommand:
-    """The body of one entry."""
+    """The ops that are proposed together as the body of one entry."""
 
     ops: tuple[QueueOp, ...]
 
@@ -325,12 +338,12 @@ class Rejected:
 
 @frozen
 class Done:
-    """As asked."""
+    """The op succeeded."""
 
 
 @frozen
 class Granted:
-    """Records in order of delivery. Empty: none was ready, and there is no lease."""
+    """The records that a grant leased, in delivery order. If none was ready, it is empty and there is no lease."""
 
     lease: LeaseId
     """0 without records."""
@@ -354,17 +367,17 @@ class Granted:
 
 
 class Status(IntEnum):
-    """What became of one record that was to be settled."""
+    """The outcome of settling one record."""
 
     OK = 1
     DUPLICATE = 2
-    """This lease has settled it alike before; or it is acknowledged late, and final already. Nothing was done."""
+    """This lease already settled the record in the same way, or a late ack found it closed. Nothing changed."""
     LEASE_EXPIRED = 3
     """The lease has ended, is unknown, or has settled it otherwise before. Nothing was done."""
     PARKED = 4
-    """It was to come back, but has failed, or was delivered, too often."""
+    """The record was parked instead of requeued, because it has failed or was delivered too often."""
     DROPPED = 5
-    """The same, in a group that drops such records."""
+    """Like PARKED, in a group that drops such records."""
     ALREADY_PROCESSED = 6
     """It was acknowledged, but its key had been remembered as processed before."""
 
@@ -411,7 +424,7 @@ class Overflowed:
 class Swept:
     records: int
     is_done: bool
-    """Otherwise the same op once more takes further ones."""
+    """If this is False, repeating the op takes more records."""
 
 
 QueueAnswer = Done | Rejected | Granted | Settled | Extended | Retimed | Sought | Redriven | Overflowed | Swept

@@ -6,9 +6,9 @@
                 ^                     |
                 └────────retry────────┘
 
-Every offset in [start, frontier) is in one ``RecordState``; it is *open* unless it is closed. Stored are the open
-offsets, the leases, the parked records, and what is known of single records. Which records are ready, waiting or
-delayed follows from those and from the time (``reindex``).
+Every offset in [start, frontier) is in one ``RecordState``; it is *open* unless it is closed. The stored state consists
+of the open offsets, the leases, the parked records and the attributes of individual records. Which records are ready,
+waiting or delayed follows from those and from the time (``reindex``).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from raftmq.core.partition.queues.settings import Ordering, QueueSettings
 
 
 class QueueCounter(IntEnum):
-    """Positions in ``QueueGroupRow.counters``: never change or reuse one."""
+    """The counters of a group. The values are positions in ``QueueGroupRow.counters``: never change or reuse one."""
 
     DELIVERED = 0
     ACKED = 1
@@ -59,7 +59,7 @@ class QueueCounter(IntEnum):
 
 
 class RecordState(Enum):
-    """The state of a record that the group knows."""
+    """The state of an enqueued record."""
 
     READY = "ready"
     WAITING = "waiting"
@@ -82,19 +82,23 @@ TRANSITIONS: Mapping[RecordState, Sequence[RecordState]] = {
     RecordState.PARKED: (RecordState.READY, RecordState.WAITING, RecordState.CLOSED),
     RecordState.CLOSED: (),
 }
-"""What one op, or time, can make of a record. A ready or delayed record waits again when an earlier one of its key is
-redriven. A seek ends all states: the group begins again."""
+"""The state changes that one op, or the passing of time, can cause. A ready or delayed record waits again when an
+earlier one of its key is redriven. A seek discards all states and restarts the group.
+"""
 
 
 class Now(NamedTuple):
-    """The stamps of the entry that is being applied."""
+    """The timestamps of the entry that is being applied."""
 
     log_tick: int
     wall_ms: int
 
 
 class QueueGroup:
-    """States and moves. ``ops`` decides which moves an op causes; ``rows`` stores the group."""
+    """The record states of one queue group, and the transitions between them.
+
+    ``ops`` decides which transitions an op causes, and ``rows`` stores the group.
+    """
 
     def __init__(self, settings: QueueSettings, start: int, held: HeldRecords) -> None:
         self.settings = settings
@@ -120,7 +124,7 @@ class QueueGroup:
         self._clear(lane_cursor=0)
 
     def _clear(self, lane_cursor: int) -> None:
-        """Reset what ``reindex`` finds anew."""
+        """Reset everything that ``reindex`` rebuilds."""
         self.dispatch = Dispatch(self.settings.is_fair, lane_cursor)
         self.waiting = OffsetSet()
         self.delayed = OffsetSet()
@@ -133,13 +137,13 @@ class QueueGroup:
 
     @property
     def floor(self) -> int:
-        """Everything below is final."""
+        """The offset below which every record is closed."""
         lowest = self.open.lowest()
         return self.frontier if lowest is None else lowest
 
     @property
     def schedules(self) -> tuple[Schedule, Schedule, Schedule]:
-        """All that happens by time alone, except that leases end."""
+        """The schedules of all time-driven changes except lease expiry."""
         return self.due_ticks, self.due_walls, self.expiries
 
     @property
@@ -153,7 +157,7 @@ class QueueGroup:
 
     @property
     def rate(self) -> Rate:
-        """If the group has a drain rate."""
+        """The drain rate. It is meaningful only if the group has one."""
         return Rate(self.settings.drain_per_s, self.settings.drain_parts)
 
     @property
@@ -201,14 +205,14 @@ class QueueGroup:
             yield from members(page, self.open.page(page) & ~others)
 
     def has_come(self, offset: int, now: Now) -> bool:
-        """Whether the time from which on it may be delivered has come."""
+        """Return whether the record is due for delivery."""
         due = self.records.due[offset]
         if due & 1:
             return self.due_ticks.has_come(due >> 1, offset, now.log_tick)
         return self.due_walls.has_come(due >> 1, offset, now.wall_ms)
 
     def has_its_time(self, offset: int, now: Now) -> bool:
-        """It is delayed, or will be once it is the first of its key."""
+        """Return whether the record is delayed, or will be once it is the first of its key."""
         if offset in self.delayed:
             return True
         was_delayed = self.records.due[offset] > 0 and offset in self.waiting
@@ -235,8 +239,9 @@ class QueueGroup:
         return count
 
     def grantable_from(self, log_tick: int) -> int | None:
-        """The first log tick, not before this one, at which a grant gets one of the records that are ready now; None:
-        time alone does not bring that about."""
+        """Return the first tick from `log_tick` on at which a grant gets a record that is ready now, or None if waiting
+        is not enough.
+        """
         settings = self.settings
         if not self.ready:
             return None
@@ -254,7 +259,7 @@ class QueueGroup:
         return _first(self.leases.next_deadline(), self.due_ticks.next_time())
 
     def next_wall(self) -> int | None:
-        """The same by wall stamp."""
+        """The first wall-clock time at which the state changes by time alone."""
         return _first(self.due_walls.next_time(), self.expiries.next_time())
 
     # -- moves -----------------------------------------------------------------------------------------------------
@@ -292,14 +297,14 @@ class QueueGroup:
         records.set(records.deliveries, offset, before + 1)
 
     def park(self, offset: int, reason: str, error: str, now: Now) -> None:
-        """Park a record that is in no state any more."""
+        """Park a record that was taken out of its previous state."""
         self.parked.add(offset, ParkedRecord(reason, error, now.log_tick, now.wall_ms))  # type: ignore[arg-type]
         self.counters[QueueCounter.PARKED] += 1
         if key := self._leave_key_queue(offset):
             self._promote(key, now)
 
     def close(self, offset: int, how: QueueCounter, now: Now) -> None:
-        """Close a record that is in no state any more."""
+        """Close a record that was taken out of its previous state."""
         key = self._key(offset)
         self._close(offset, how, key)
         if key:
@@ -313,7 +318,9 @@ class QueueGroup:
         return True
 
     def lose(self, offset: int, how: QueueCounter, now: Now) -> None:
-        """No worker is to get a record that is in no state any more: close it, or park it where the group ``parks``."""
+        """Close a record without delivering it, or park it if the group ``parks`` such records. It must have been taken
+        out of its previous state.
+        """
         if self.parks(how):
             self.counters[how] += 1
             self.park(offset, how.name, "", now)
@@ -383,7 +390,7 @@ class QueueGroup:
         return count + self.expiries.pass_time(now.wall_ms, most - count, expire)
 
     def reindex(self, now: Now) -> None:
-        """Find anew which records are ready, waiting and delayed."""
+        """Recompute which records are ready, waiting and delayed."""
         late = [schedule.late for schedule in self.schedules]
         self._clear(self.dispatch.cursor)
         for schedule, moment in zip(self.schedules, late, strict=True):
@@ -494,7 +501,7 @@ def _first(one: int | None, other: int | None) -> int | None:
 
 @frozen
 class GroupCounts:
-    """How many records of a group are in which state; together they are `frontier` - `start`."""
+    """The number of a group's records in each state. They add up to `frontier` - `start`."""
 
     start: int
     frontier: int

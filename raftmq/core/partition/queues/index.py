@@ -1,15 +1,15 @@
-"""What follows from the stored state of a group and from the time; it is found anew when a replica starts.
+"""The in-memory indexes of a queue group. They follow from its stored state and the time, and are rebuilt at start.
 
-Order of delivery: the highest priority first; of those, lanes in turn; of a lane, the lowest offset. Lanes are served
-in the order of their hashes, from the one after the last that was served and around. So what comes next follows from
-the set of ready records and one number, and a lane that has just come gets no more than its turn. Records of priority 0
-in a group without lanes, which is nearly all there are, are in ``Dispatch.ready`` and nowhere else.
+Records are delivered by highest priority, then round-robin across lanes, then by lowest offset. Lanes are served in the
+order of their hashes, starting after the one served last and wrapping around. So the next record depends only on the
+set of ready records and one cursor, and a new lane gets no more than its turn. Records of priority 0 in a group without
+lanes, the usual case, are stored only in ``Dispatch.ready``.
 
-Most keys and lanes have one offset, which is stored without a list. A list of a million may lose and get back any of
-its offsets without the others being moved.
+Most keys and lanes have a single offset, which is stored without a list. A list of a million offsets can lose and
+regain any of them without moving the others.
 
-Times: each page of records has a heap of its own, which goes with the page: one record that stays would otherwise keep
-the times of all that are final before theirs has come.
+Each page of records has its own heap of due times, which is dropped with the page. With a single heap, one remaining
+record would keep alive the times of all records that were closed before they were due.
 """
 
 from __future__ import annotations
@@ -28,21 +28,21 @@ from raftmq.core.partition.queues.records import SHIFT, WIDTH, Records
 
 
 COMPACT = 64
-"""Places of offsets that are gone are given back once there are so many, and as many as others."""
+"""A list frees the slots of removed offsets once there are this many, and at least as many as live ones."""
 
 
 class Line:
-    """Ascending offsets: two or more at first."""
+    """A sorted list of offsets with cheap removal. It starts with at least two."""
 
     __slots__ = ("_entries", "_first", "_gone")
 
     def __init__(self, *offsets: int) -> None:
         self._entries = array("Q", [2 * offset for offset in sorted(offsets)])
-        """Twice each offset; and one more where it is gone, so that it keeps its place."""
+        """Each entry is twice an offset, plus one if the offset was removed, so that it keeps its slot."""
         self._first = 0
-        """Where the lowest offset stands. What is before means nothing."""
+        """The position of the lowest offset. Earlier slots are unused."""
         self._gone = 0
-        """Behind that."""
+        """The number of removed offsets after that position."""
 
     def __len__(self) -> int:
         return len(self._entries) - self._first - self._gone
@@ -65,7 +65,7 @@ class Line:
             entries[at] = entry
             self._gone -= 1
             return
-        # What comes back was among the first, mostly: those before it move, not those behind it.
+        # A requeued offset is usually near the front, so shift the entries before it, not those after it.
         if not self._first:
             self._first = 1 + len(entries) // 8
             entries[0:0] = array("Q", bytes(8 * self._first))
@@ -97,7 +97,7 @@ class Line:
 
 
 class OffsetsByHash:
-    """By number. One without offsets takes no room."""
+    """Sorted offsets, grouped by a hash. A hash without offsets takes no memory."""
 
     def __init__(self) -> None:
         self._lines: dict[int, int | Line] = {}
@@ -113,7 +113,7 @@ class OffsetsByHash:
         return line.lowest if isinstance(line, Line) else line
 
     def add(self, number: int, offset: int) -> None:
-        """`offset` is there, and was not."""
+        """Add an offset that is not present."""
         line = self._lines.get(number)
         if line is None:
             self._lines[number] = offset
@@ -123,7 +123,7 @@ class OffsetsByHash:
             self._lines[number] = Line(line, offset)
 
     def remove(self, number: int, offset: int) -> None:
-        """`offset` was there, and is not any more."""
+        """Remove an offset that is present."""
         line = self._lines[number]
         if isinstance(line, Line):
             if not line.remove(offset):
@@ -134,8 +134,11 @@ class OffsetsByHash:
 
 
 class KeyQueues(OffsetsByHash):
-    """Who waits for whom in a group that is ordered by key: its open records, but for parked ones, whose key goes on
-    without them. Only the first of a key may be handed out, and only while no other record of it is leased."""
+    """The open records of each key in a group that is ordered by key.
+
+    Parked records are left out, because their key continues without them. Only the first record of a key may be
+    delivered, and only while no other record of that key is leased.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -151,7 +154,7 @@ class KeyQueues(OffsetsByHash):
         self.leased[key] = self.leased.get(key, 0) + 1
 
     def give_back(self, key: int) -> None:
-        """It is settled, or its lease has ended."""
+        """Record that a leased record of this key was settled, or that its lease ended."""
         left = self.leased[key] - 1
         if left:
             self.leased[key] = left
@@ -216,14 +219,14 @@ class Dispatch:
             self._lanes.setdefault(priority, _Lanes()).add(lane if self.is_fair else 0, offset)
 
     def discard(self, offset: int, priority: int, lane: int) -> bool:
-        """A record is not ready. Returns whether it was."""
+        """Remove a record from the ready set, and return whether it was there."""
         was_ready = self.ready.discard(offset)
         if was_ready and (self.is_fair or priority):
             self._lanes[priority].remove(lane if self.is_fair else 0, offset)
         return was_ready
 
     def discard_sorted(self, offsets: Sequence[int], records: Records) -> None:
-        """None of `offsets`, which ascend, is ready."""
+        """Remove the ascending `offsets` from the ready set."""
         if self._lanes:
             for offset in offsets:
                 self.discard(offset, records.priorities[offset], records.lanes[offset])
@@ -262,17 +265,19 @@ class Moment(NamedTuple):
 
 
 class Schedule:
-    """``holds(offset, time)``: whether it is still to happen then. What is not is passed over at its time."""
+    """A timer queue of offsets, ordered by time and offset.
+
+    ``holds(offset, time)`` returns whether a timer is still valid. Timers that are not are skipped when they come up.
+    """
 
     def __init__(self, holds: Callable[[int, int], bool]) -> None:
         self.late: Moment | None = None
-        """The first that is still to happen although its time has come, as of the last time that some did; None: there
-        was none."""
+        """The first timer that was due but did not fire in the last `pass_time`, or None if there was none."""
         self._holds = holds
         self._pages: dict[int, list[int]] = {}
         """Heaps of times and places in the page, packed into one number each."""
         self._first: list[Moment] = []
-        """A heap of what is first in each page, and of what was."""
+        """A heap of the first timer of each page. It also contains outdated items."""
 
     def add(self, time: int, offset: int) -> None:
         page = self._pages.setdefault(offset >> SHIFT, [])
@@ -281,7 +286,7 @@ class Schedule:
             self._note_first(offset >> SHIFT)
 
     def forget(self, page: int) -> None:
-        """Nothing happens to any record of a page."""
+        """Cancel the timers of all records in a page."""
         self._pages.pop(page, None)
 
     def next(self) -> Moment | None:
@@ -297,7 +302,9 @@ class Schedule:
         return None
 
     def next_time(self) -> int | None:
-        """And when. Where something was late, ask again what is: for that its time is enough."""
+        """Return the time of the next timer. If one is late, return its time, which is enough to trigger another
+        pass.
+        """
         moment = self.late or self.next()
         return None if moment is None else moment.time
 
@@ -315,7 +322,7 @@ class Schedule:
         return count
 
     def has_come(self, time: int, offset: int, now: int) -> bool:
-        """Whether what was to happen then has happened."""
+        """Return whether the timer for this time and offset has fired."""
         return time <= now and (self.late is None or (time, offset) < self.late)
 
     def _pop(self) -> None:
@@ -327,7 +334,7 @@ class Schedule:
             del self._pages[number]
 
     def _note_first(self, number: int) -> None:
-        """Something else is first in a page."""
+        """Record that a page has a new first timer."""
         heappush(self._first, _unpacked(number, self._pages[number][0]))
         if len(self._first) > 2 * len(self._pages) + WIDTH:
             self._first = sorted(_unpacked(number, page[0]) for number, page in self._pages.items())

@@ -1,10 +1,10 @@
-"""Leases: which worker has which records until when, and how they were settled; and what limits the number of leases.
+"""Leases, which track the records that each worker has in flight, and the rate limiter and circuit breaker.
 
 One lease is one grant. Its state is a few masks with a bit for each of its records, so that settling all of a hundred
 records takes a few operations.
 
-A settled lease is kept until its deadline, or until there are SETTLED_MAX: a worker that did not get the answer settles
-again, and is told DUPLICATE instead of LEASE_EXPIRED.
+A settled lease is kept until its deadline, or until there are SETTLED_MAX: a worker that missed the response and
+settles again gets DUPLICATE instead of LEASE_EXPIRED.
 
 Records that a transaction is to decide on move into a lease of their own, which belongs to its producer and has no
 deadline. The lease that they were in remembers them as settled.
@@ -28,13 +28,16 @@ from raftmq.internal.v1 import queues_pb2
 
 NOBODY = ProducerId(0)
 RESERVED = 0
-"""How a record is settled whose fate is that of a transaction; the others are by ``SettleKind``."""
+"""The settlement kind of a record that a transaction will decide. The other kinds are in ``SettleKind``."""
 SETTLED_MAX = 4096
 """Settled leases that are kept, the newest. Never change it: all replicas must forget the same."""
 
 
 class Lease:
-    """Invariant: `outstanding` and the masks in `settled` are disjoint."""
+    """The records that one grant delivered to a worker, with their deadline and settlements.
+
+    Invariant: `outstanding` and the masks in `settled` are disjoint.
+    """
 
     __slots__ = (
         "deadline",
@@ -56,7 +59,7 @@ class Lease:
         self.deadline = deadline
         """Log tick at which the lease ends; 0 if a transaction ends it: then nobody can settle or extend it."""
         self.producer_id = producer_id
-        """Whose transaction ends it; NOBODY: it is a worker's."""
+        """The producer whose transaction ends the lease, or NOBODY if it is a worker's lease."""
         self.origin = LeaseId(0)
         """The lease that its one record has moved out of; 0: none."""
         self.granted_ms = 0
@@ -66,8 +69,7 @@ class Lease:
         self.outstanding = (1 << len(offsets)) - 1
         """Mask of the positions that are not settled."""
         self.settled: dict[int, int] | None = None
-        """Masks of positions by ``SettleKind``, or RESERVED. None: nothing is settled; it takes less memory than a
-        dict."""
+        """Masks of positions by ``SettleKind`` or RESERVED. It is None until something is settled, to save memory."""
 
     def part(self, deadline: int, offsets: array[int], producer_id: ProducerId = NOBODY) -> Lease:
         """A lease for those of its records that move out of it."""
@@ -76,7 +78,7 @@ class Lease:
         return part
 
     def position(self, offset: int) -> int | None:
-        """Of an offset, if the lease has it."""
+        """Return the position of `offset` in the lease, or None if it is not there."""
         at = bisect_left(self.offsets, offset)
         return at if at < len(self.offsets) and self.offsets[at] == offset else None
 
@@ -129,7 +131,7 @@ class Lease:
 
     @classmethod
     def decode(cls, value: bytes) -> Lease:
-        """Raises ValueError, DecodeError."""
+        """Decode a stored lease. Raises ValueError or DecodeError if the row is invalid."""
         row = queues_pb2.QueueLeaseRow.FromString(value)
         lease = cls(row.worker, row.secret, row.deadline, array("Q", row.offsets), ProducerId(row.producer_id))
         lease.origin, lease.granted_ms = LeaseId(row.origin), row.granted_ms
@@ -160,7 +162,7 @@ class Leases:
         self._ends: list[tuple[int, LeaseId]] = []
         """(deadline, number) of every lease."""
         self._due: list[tuple[int, LeaseId]] = []
-        """The same of those with outstanding records."""
+        """Like `_ends`, for leases with outstanding records."""
         self._settled: list[LeaseId] = []
         self._settled_count = 0
         self.outstanding = 0
@@ -186,7 +188,7 @@ class Leases:
         return self._leases.get(lease_id)
 
     def named(self, lease_id: LeaseId, secret: bytes, log_tick: int) -> Lease | None:
-        """The lease that a token names. None: it has ended, though its records may not be ready again yet."""
+        """Return the lease that a token names, or None if it has ended, even if its records are not ready again yet."""
         lease = self._leases.get(lease_id)
         return None if lease is None or lease.origin or lease.secret != secret or lease.deadline <= log_tick else lease
 
@@ -258,7 +260,7 @@ class Leases:
         return self._reserved.get(producer_id, {}).values()
 
     def end_reserved(self, producer_id: ProducerId) -> list[Lease]:
-        """Remove them. Returns them by number."""
+        """Remove the leases of this producer's transaction, and return them in order of number."""
         over = sorted(self._reserved.pop(producer_id, {}).items(), key=lambda item: item[0])
         del self.reserved_records[producer_id]
         for lease_id, lease in over:
@@ -325,7 +327,7 @@ BURST_MS = 100
 
 
 class Rate(NamedTuple):
-    """Records a second, at least 1, that `parts` partitions may deliver together."""
+    """A drain rate of `per_s` records per second (at least 1), shared by `parts` partitions."""
 
     per_s: int
     parts: int = 1
@@ -371,7 +373,7 @@ class Breaker:
 
     def __init__(self, failures: int = 0, until: int = 0) -> None:
         self.failures = failures
-        """In a row."""
+        """The number of consecutive failures."""
         self.until = until
         """Log tick until which nothing is leased; 0: it has not opened since the last success."""
 

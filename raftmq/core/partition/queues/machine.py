@@ -1,4 +1,4 @@
-"""All queue groups of a partition: a part of ``PartitionMachine``, and what a leader may ask of it."""
+"""The queue groups of a partition, as a part of ``PartitionMachine``, and the queries that a leader runs on them."""
 
 from __future__ import annotations
 
@@ -25,8 +25,10 @@ from raftmq.core.partition.queues.settings import QueueRetention
 from raftmq.core.records.state import StateKind
 
 DUE_MAX = 5_000
-"""Changes by time alone that one entry applies, or one lease more: every replica does them in one step. The others
-follow with the next entries, which the leader proposes. Never change it: all replicas must stop at the same record."""
+"""The maximum number of time-driven changes that one entry applies, plus at most one lease, since every replica applies
+them in one step. The leader proposes further entries for the rest. Never change it: all replicas must stop at the same
+record.
+"""
 _ALL = 1 << 62
 UNKNOWN_GROUP = Rejected(RejectReason.UNKNOWN_GROUP)
 FENCED = Rejected(RejectReason.FENCED)
@@ -41,7 +43,7 @@ class Bounds(NamedTuple):
 
 
 class Due(NamedTuple):
-    """When the state of queues changes by time alone; None: not by that clock."""
+    """The next time, on each clock, at which queue state changes by time alone. None means never on that clock."""
 
     log_tick: int | None
     wall_ms: int | None
@@ -53,9 +55,9 @@ class Due(NamedTuple):
 
 
 class Queues:
-    """Deterministic: what it becomes depends on the entries alone. Not thread-safe.
+    """The state of all queue groups in a partition. It depends only on the applied entries, and is not thread-safe.
 
-    For leaders: ``groups`` (read only), ``due``, ``depth``, ``pinned``, ``needed_from``, ``done_below``, ``held``.
+    Leaders use ``groups`` (read only), ``due``, ``depth``, ``pinned``, ``needed_from``, ``done_below``, ``held``.
     """
 
     def __init__(self) -> None:
@@ -65,7 +67,7 @@ class Queues:
         self._gone: dict[tuple[StateKind, bytes], None] = {}
         """Rows of groups that were removed, nearly in order: a million of them are much cheaper to sort so."""
         self._due: Due | None = None
-        """None: not known."""
+        """The cached result of `due`, or None if it must be recomputed."""
         self._now = Now(0, 0)
         """The stamps of the newest entry."""
 
@@ -121,7 +123,7 @@ class Queues:
         return any(group.settings.retention is QueueRetention.ALL_GROUPS for group in self.groups.values())
 
     def objection(self, settles: Sequence[Settle], log_tick: int) -> str:
-        """Why an entry of `log_tick`, applied next, could not settle all of these messages; empty: it could."""
+        """Return why the next entry, stamped `log_tick`, could not settle all these messages, or "" if it could."""
         settled: set[tuple[QueueId, LeaseId, int]] = set()
         for op in settles:
             group = self.groups.get(op.group)
@@ -139,7 +141,7 @@ class Queues:
         return ""
 
     def check(self, now: Now) -> None:
-        """Raises AssertionError where a group is not as it must be. For tests and simulation."""
+        """Check the invariants of every group and raise AssertionError if one fails. For tests and simulation."""
         for queue_id in sorted(self.groups):
             check_group(self.groups[queue_id], now)
         for offset in self.held.records:
@@ -158,8 +160,11 @@ class Queues:
     def apply(
         self, command: QueueCommand, now: Now, bounds: Bounds, joins: Joins = lambda _: True
     ) -> tuple[QueueAnswer, ...]:
-        """One answer for each op, in order. Time passes first. ``joins``: whether an op becomes a part of the
-        transaction that it names; asked once for each Reserve, in order."""
+        """Advance time, apply the ops in order, and return one result for each.
+
+        ``joins`` is called once for each Reserve, in order, and returns whether the op joins the transaction that it
+        names.
+        """
         self._now = now
         self._pass_time(now)
         answers = tuple(
@@ -183,7 +188,7 @@ class Queues:
         """Prepare a trim below `wanted`: records that were never leased are skipped, unless they are held. Returns
         where the log may begin: not behind a record that a queue needs and that is not held.
 
-        Records that a group does not know yet, scheduled ones among them, are only taken if that makes room.
+        Records that a group does not know yet, scheduled ones among them, are only taken if `makes_room` is set.
         """
         needed = self.needed_from()
         below: int = wanted if needed is None else min(wanted, needed)
@@ -191,9 +196,9 @@ class Queues:
             below = min(below, self.known_below())
         start = self.bound(Offset(below))
         if makes_room:
-            below = start  # only what really goes, and so makes room
+            below = start  # skip only what is really trimmed, since only that frees space
         # Otherwise records behind a leased one are skipped as well: the next trim gets past it, and a slow group does
-        # not keep the log for ever.
+        # not keep the log forever.
         for queue_id in sorted(self.groups):
             if ops.skip(self.groups[queue_id], below, now):
                 self._note(queue_id)
@@ -222,13 +227,13 @@ class Queues:
         return [(kind, key, value) for (kind, key), value in sorted(changed.items(), key=lambda item: item[0])]
 
     def all_rows(self) -> list[tuple[StateKind, bytes, bytes]]:
-        """Everything that there is, by kind and key."""
+        """Return all rows, sorted by kind and key."""
         found = [row for queue_id in sorted(self.groups) for row in rows.all_rows(queue_id, self.groups[queue_id])]
         found += [(StateKind.QUEUE_HELD, rows.held_key(at), record) for at, record in self.held.records.items()]
         return sorted(found)
 
     def restore(self, stored: Iterable[tuple[StateKind, bytes, bytes]], now: Now) -> None:
-        """Take over rows of kinds that are queues'. Raises what ``records.state`` makes a CorruptState of."""
+        """Restore the queue rows. ``records.state`` turns the errors that this raises into CorruptState."""
         others: list[tuple[StateKind, bytes, bytes]] = []
         for kind, key, value in sorted(stored, key=lambda row: row[:2]):
             if kind is StateKind.QUEUE_GROUP:

@@ -1,7 +1,7 @@
-"""Sets of offsets: a bit each, in pages.
+"""Sets of offsets, stored as paged bitmaps.
 
 A page is one integer of 4,096 bits, so a run of neighbours is set, cleared or found with one operation, and a million
-offsets take 125 KB however they are strewn::
+offsets take 125 KB however they are distributed::
 
     page 0                     page 1                     page 3        pages without an offset are not there
     [1111111100001111...]      [0000000000000001...]      [...]
@@ -20,7 +20,7 @@ _LAST = WIDTH - 1
 
 
 class OffsetSet:
-    """Offsets in ascending order. ``len`` is its size."""
+    """A set of offsets that iterates in ascending order."""
 
     __slots__ = ("_count", "_order", "_pages")
 
@@ -70,16 +70,16 @@ class OffsetSet:
         self._put(offset >> SHIFT, 1 << (offset & _LAST))
 
     def discard(self, offset: int) -> bool:
-        """`offset` is not in the set. Returns whether it was."""
+        """Remove `offset`, and return whether it was present."""
         return self._take(offset >> SHIFT, 1 << (offset & _LAST)) > 0
 
     def add_range(self, first: int, after: int) -> None:
-        """Everything in [first, after) is in the set."""
+        """Add all offsets in [first, after)."""
         for number, mask in _masks(first, after):
             self._put(number, mask)
 
     def discard_range(self, first: int, after: int) -> int:
-        """Nothing in [first, after) is in the set. Returns how much was. Costs as much as there is, not as is asked."""
+        """Remove [first, after) and return how many were present. The cost depends on those, not on the range."""
         if after - first <= WIDTH:
             return sum(self._take(number, mask) for number, mask in _masks(first, after))
         low = bisect_left(self._order, first >> SHIFT)
@@ -91,7 +91,7 @@ class OffsetSet:
         return taken
 
     def discard_sorted(self, offsets: Sequence[int]) -> int:
-        """None of `offsets`, which ascend, is in the set. Returns how many were."""
+        """Remove the ascending `offsets`, and return how many were present."""
         if not offsets:
             return 0
         if offsets[-1] - offsets[0] == len(offsets) - 1:
@@ -123,7 +123,7 @@ class OffsetSet:
             self._put(number, bits)
 
     def discard_page(self, number: int, bits: int) -> int:
-        """None of the offsets that `bits` of a page stand for is in the set. Returns how many were."""
+        """Remove the offsets that `bits` selects in a page, and return how many were present."""
         return self._take(number, bits)
 
     def pages(self) -> list[int]:
@@ -154,7 +154,7 @@ class OffsetSet:
 
 
 class StoredOffsetSet(OffsetSet):
-    """One whose pages are rows: it knows which of them have changed."""
+    """An offset set whose pages are stored as rows. It tracks which pages have changed."""
 
     __slots__ = ("changed",)
 

@@ -1,4 +1,4 @@
-"""How each op changes a group: decided when its entry is applied, by every replica alike."""
+"""The effect of each op on a queue group. Every replica computes the same one when it applies the op's entry."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from raftmq.core.partition.queues.settings import TIMED_RULES, AtEnd
 LEASE_EXPIRED = "LEASE_EXPIRED"
 """Why a record is parked whose last lease ran out."""
 TOO_MANY_FAILURES = "TOO_MANY_FAILURES"
-"""The same, where a worker gave no reason."""
+"""The reason for parking a record that failed too often, if the worker gave none."""
 TOO_MANY_DELIVERIES = "TOO_MANY_DELIVERIES"
 """Why a record is parked that came back after its last delivery."""
 UNWORKED = frozenset({QueueCounter.EXPIRED.name, QueueCounter.OVERFLOWED.name})
-"""Why records are parked that no worker gave up on."""
+"""The reasons for parking a record that do not come from a worker's failure."""
 SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 2_000
 """Known records that one sweep closes, or parks. Never change them: all replicas must stop at the same record."""
 _EMPTY = commands.Granted(LeaseId(0), 0, (), {})
@@ -177,7 +177,7 @@ def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, n
 
 
 def _overtakes(group: QueueGroup, offset: int) -> bool:
-    """An earlier record of its key is open. That one would be worked on after this one, and this one never again."""
+    """Return whether an earlier record of the same key is open. A late ack would then break the order of the key."""
     key = group.records.keys[offset] if group.is_ordered and group.settings.rules >= TIMED_RULES else 0
     head = group.keys.head(key) if key else None
     return head is not None and head < offset
@@ -369,7 +369,7 @@ def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redri
             records.set(records.redrives, offset, records.redrives[offset] + 1)
             records.set(records.failures, offset, 0)
             records.set(records.due, offset, 0)
-            records.set(records.expires, offset, 0)  # who redrives it wants it delivered, however late that is
+            records.set(records.expires, offset, 0)  # a redriven record must be delivered, however late
             group.counters[QueueCounter.REDRIVEN] += 1
             group.admit(offset, now)
     return commands.Redriven(tuple(driven), tuple(not_parked), tuple(looping))

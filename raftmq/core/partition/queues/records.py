@@ -1,4 +1,4 @@
-"""What is known of single records: their attributes, why they are parked, keys of processed work, and held records."""
+"""Per-record state of queue groups: attributes, parked records, processed keys and held records."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _BYTES = {"Q": 8, "I": 4, "B": 1}
 
 
 class Column:
-    """One number for each offset, 0 unless set."""
+    """A sparse array with one number per offset. The default is 0."""
 
     __slots__ = ("_code", "_limit", "pages")
 
@@ -63,7 +63,7 @@ class Column:
 
 
 class Records:
-    """The columns of a group. Rows hold a page of all of them."""
+    """The attributes of a group's records, in columns. Each row on disk holds one page of every column."""
 
     def __init__(self) -> None:
         self.keys = Column("Q")
@@ -75,7 +75,7 @@ class Records:
         """Wall milliseconds; 0: never."""
         self.priorities = Column("B")
         self.deliveries = Column("I")
-        """That have ended without an acknowledgement."""
+        """The number of deliveries that ended without an acknowledgement."""
         self.first_delivered = Column("Q")
         """Wall milliseconds at which the first of those began; 0: unknown. Until it ends, its lease knows that."""
         self.failures = Column("I")
@@ -141,13 +141,13 @@ class ParkedRecord:
 
 @lru_cache(16)
 def _parked_row(reason: str, error: str, log_tick: int, wall_ms: int, routed: bool) -> bytes:
-    """Thousands that are parked at once have the same."""
+    """Encode a parked row. It is cached because thousands of records that are parked together have the same row."""
     row = queues_pb2.QueueParkedRow(reason=reason, error=error, log_tick=log_tick, wall_ms=wall_ms, routed=routed)
     return row.SerializeToString()
 
 
 class Parked:
-    """The parked records of a group. Many have the same cause: each text is kept once, with how many have it."""
+    """The parked records of a group. Many share a cause, so each text is stored once, with a reference count."""
 
     def __init__(self) -> None:
         self.offsets = OffsetSet()
@@ -227,7 +227,7 @@ class Parked:
 
     @staticmethod
     def decode(value: bytes) -> ParkedRecord:
-        """Raises DecodeError."""
+        """Decode a parked row. Raises DecodeError if it is invalid."""
         return from_message(ParkedRecord, queues_pb2.QueueParkedRow.FromString(value))
 
 
@@ -238,13 +238,13 @@ class Processed(NamedTuple):
     number: int
     """How many keys had been remembered before it."""
     offset: int
-    """Of the record that was acknowledged with it."""
+    """The offset of the record that was acknowledged with the key."""
     wall_ms: int
-    """When that was."""
+    """The time of that acknowledgement."""
 
 
 class ProcessedKeys:
-    """A bounded first-in-first-out set."""
+    """The keys of processed work, as a bounded first-in-first-out set."""
 
     def __init__(self, total: int = 0) -> None:
         self.total = total
@@ -302,14 +302,14 @@ class ProcessedKeys:
 
 
 class HeldRecords:
-    """By offset; the queue groups of a partition share them."""
+    """Copies of open records that are kept outside the log so that it can be trimmed. All queue groups share them."""
 
     def __init__(self) -> None:
         self.records: dict[int, bytes] = {}
         self.offsets = OffsetSet()
-        """Of them."""
+        """The offsets of the held records."""
         self.bytes = 0
-        """Of all of them."""
+        """The total size of the held records."""
         self.changed: set[int] = set()
         self.closed: set[int] = set()
         """Offsets that a group has closed: perhaps nobody needs them any more."""

@@ -40,7 +40,7 @@ def group_key(queue_id: QueueId) -> bytes:
 
 
 def changed_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[StateRow]:
-    """What is not as it was stored, in any order; from now on it counts as stored."""
+    """Yield the rows that changed, in any order, and mark them as stored."""
     yield StateKind.QUEUE_GROUP, group_key(queue_id), _encode_group(group)
     for page in group.open.changed:
         yield StateKind.QUEUE_OPEN, _KEY.pack(queue_id, page), _encode_open(group, page)
@@ -58,7 +58,7 @@ def changed_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[StateRow]:
 
 
 def all_keys(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, bytes]]:
-    """Of all rows that there are, or that were stored."""
+    """Yield the keys of all rows of the group that exist or were stored."""
     yield StateKind.QUEUE_GROUP, group_key(queue_id)
     leases, records, parked, processed = group.leases, group.records, group.parked, group.processed
     for kind, numbers, changed in (
@@ -73,7 +73,7 @@ def all_keys(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, 
 
 
 def all_rows(queue_id: QueueId, group: QueueGroup) -> Iterator[tuple[StateKind, bytes, bytes]]:
-    """Everything that there is, by kind and key."""
+    """Yield all rows of the group, sorted by kind and key."""
     yield StateKind.QUEUE_GROUP, group_key(queue_id), _encode_group(group)
     for page in group.open.pages():
         value = _encode_open(group, page)
@@ -141,7 +141,7 @@ def restore_row(groups: dict[QueueId, QueueGroup], kind: StateKind, key: bytes, 
 
 
 def stored(group: QueueGroup) -> None:
-    """Everything of it counts as stored."""
+    """Mark all of the group's state as stored."""
     for changed in (group.open.changed, group.leases.changed, group.records.changed, group.parked.changed):
         changed.clear()
     group.processed.changed.clear()
@@ -153,7 +153,7 @@ def _encode_open(group: QueueGroup, page: int) -> bytes | None:
 
 
 def _known_counters(counters: list[int]) -> list[int]:
-    """Without the last ones that are 0: older nodes do not know them."""
+    """Drop trailing counters that are 0, because older nodes do not know them."""
     for counter in (QueueCounter.PURGED, QueueCounter.HIDDEN, QueueCounter.OVERFLOWED):
         if counters[counter]:
             return counters[: counter + 1]

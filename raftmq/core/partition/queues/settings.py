@@ -1,4 +1,4 @@
-"""How a queue group delivers: its settings as they are in the log."""
+"""The delivery settings of a queue group, as they are stored in the partition's log."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ RULES, TIMED_RULES = 6, 12
 
 
 class Ordering(IntEnum):
-    """Which records wait for which. The numbers are in the log."""
+    """The delivery order that a group guarantees. The numbers are in the log."""
 
     NONE = 0
     KEY = 1
@@ -28,14 +28,14 @@ class AtEnd(IntEnum):
 
 
 class QueueRetention(IntEnum):
-    """What a group asks of the log. The numbers are in the log."""
+    """How a group affects log retention. The numbers are in the log."""
 
     KEEP = 0
-    """Nothing: the topic's retention takes records that were never leased, and they count as skipped."""
+    """The topic's retention applies. Records that it removes before they are leased count as skipped."""
     DELETE_ON_ACK = 1
-    """To keep records that are not final in this group, and to remove those that are final in all groups."""
+    """Keep the records that are open in this group, and remove those that are closed in all groups."""
     ALL_GROUPS = 2
-    """To keep records that are not final in some group of the topic, whatever the settings of that group."""
+    """Keep the records that are open in any group of the topic, whatever that group's settings are."""
 
 
 def _mixed(salt: int) -> int:
@@ -46,23 +46,23 @@ def _mixed(salt: int) -> int:
 
 @frozen
 class QueueSettings:
-    """As the controller decided them; see ``raftmq.core.metadata.queue_groups``."""
+    """The settings of a queue group, as the controller decided them. See ``raftmq.core.metadata.queue_groups``."""
 
     version: int = 1
     """Grows with every change: an older one is refused."""
     ordering: Ordering = Ordering.NONE
     lease_ms: int = 30_000
-    """Of a grant that does not say how long; at least 1."""
+    """The duration of a lease whose grant specifies none. It is at least 1."""
     attempts_max: int = 10
     """Failures after which a record is parked or dropped. 0: without limit."""
     at_end: AtEnd = AtEnd.PARK
     backoff_first_ms: int = 1000
     """How long a record that failed is kept back after its first failure, at most `backoff_max_ms`."""
     backoff_factor_percent: int = 200
-    """Of the time before, after each further failure."""
+    """Each further failure sets the delay to this percentage of the previous one."""
     backoff_max_ms: int = 10 * 60 * 1000
     backoff_jitter_percent: int = 20
-    """Up to so much of it is taken off."""
+    """The delay is reduced by up to this percentage."""
     expiry_is_failure: bool = True
     """A lease that runs out counts as a failure of its records, not only as a delivery."""
     drain_per_s: int = 0
@@ -73,12 +73,14 @@ class QueueSettings:
     processed_keys_max: int = 10_000
     """Keys remembered as processed, the newest."""
     breaker_failures: int = 0
-    """So many failures in a row pause the group. 0: never."""
+    """This many consecutive failures pause the group. 0 disables the circuit breaker."""
     breaker_pause_ms: int = 10_000
     redrives_max: int = 0
-    """Redrives of one record. 0: without limit."""
+    """The maximum number of redrives per record. 0 means no limit."""
     drain_parts: int = 1
-    """So many partitions, 1 and more, share `drain_per_s` evenly. Grows with the topic, within a version."""
+    """The number of partitions (at least 1) that share `drain_per_s` evenly. It grows with the topic, within a
+    version.
+    """
     rules: int = 0
     """0: as before cluster version 6. RULES: one entry applies at most ``DUE_MAX`` changes by time alone, and a waiting
     record counts as scheduled only until its time has come. TIMED_RULES: also, the time of each record's first delivery
@@ -86,29 +88,30 @@ class QueueSettings:
     parks_expired: bool = False
     """Records that expire are parked instead of closed."""
     parks_overflowed: bool = False
-    """The same for those that are too many."""
+    """Records that exceed the depth limit are parked instead of closed."""
     deliveries_max: int = 0
-    """A record that comes back after so many deliveries is parked or dropped; each redrive allows as many more. 0:
-    without limit."""
+    """A record that comes back after this many deliveries is parked or dropped; each redrive allows as many more. 0:
+    without limit.
+    """
     priority_turns: int = 0
-    """One of so many deliveries is of the oldest ready record, whatever its priority and lane. 0: none."""
+    """One in this many deliveries takes the oldest ready record, whatever its priority and lane. 0: none."""
     late_acks: bool = False
     """An acknowledgement counts after its lease has ended, unless the record is leased again."""
 
     @property
     def needs_sweeps(self) -> bool:
-        """Whether only nodes understand them that know ``commands.Sweep``."""
+        """Whether these settings require nodes that support ``commands.Sweep``."""
         return any(
             (self.parks_expired, self.parks_overflowed, self.deliveries_max, self.priority_turns, self.late_acks)
         )
 
     @property
     def age(self) -> tuple[int, int, int]:
-        """What is newer compares as greater."""
+        """A sort key under which newer settings compare as greater."""
         return self.version, self.drain_parts, self.rules
 
     def backoff_ms(self, failures: int, salt: int) -> int:
-        """After so many failures (at least 1). `salt` decides on the jitter; the same one decides alike everywhere."""
+        """Return the delay after `failures` failures (at least 1). The jitter is a deterministic function of `salt`."""
         delay = self.backoff_first_ms
         for _ in range(failures - 1):
             if delay >= self.backoff_max_ms or self.backoff_factor_percent <= 100:
@@ -125,7 +128,7 @@ class QueueSettings:
 
     @classmethod
     def from_proto(cls, message: queues_pb2.QueueSettings) -> QueueSettings:
-        """Raises ValueError where a number means nothing."""
+        """Decode the settings. Raises ValueError if a value is invalid."""
         if message.lease_ms == 0 or message.version == 0 or message.backoff_jitter_percent > 100:
             raise ValueError("settings of a queue group that mean nothing")
         if message.rules not in (0, RULES, TIMED_RULES):
