@@ -5,7 +5,7 @@ enforced at run time. A really frozen dataclass sets its fields through ``object
 five fields four times as slow to create, and a node creates several for every message that it sends or receives.
 
 The methods are generated when the first of them is called. There are hundreds of such classes and most processes use
-only a few. Compiling all their methods eagerly would take a quarter of a node's startup time.
+only a few. Compiling all their methods eagerly takes a quarter of a node's startup time.
 """
 
 from __future__ import annotations

@@ -253,7 +253,7 @@ class ClusterDescription:
     controller_epoch: int
     topics: tuple[TopicDescription, ...]
     version: ClusterVersion | None = None
-    """None: the node that answered is too old to report it."""
+    """The cluster version, or None if the responding node is too old to report it."""
     view: NodeView | None = None
     """The view of the node that answered; None: the node is too old to report it."""
     removed: tuple[int, ...] = ()

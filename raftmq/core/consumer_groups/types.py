@@ -47,7 +47,7 @@ class TopicMetadata:
 class Member:
     member_id: str
     topics: tuple[str, ...]
-    """Sorted."""
+    """The names of the subscribed topics, sorted."""
     session_timeout_ms: int
     rebalance_timeout_ms: int
     joined_epoch: int = 0

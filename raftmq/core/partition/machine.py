@@ -101,8 +101,9 @@ class PartitionMachine(StateMachine):
         self.compaction_target: CompactCommand | None = None
         """The compaction target (``partition.compaction``), or None if none was ever set."""
         self.prioritized_below = 0
-        """The end of the newest batch with a priority that this process has applied. A hint for leaders of queues, and
-        no part of the state: it is not stored, and decides nothing."""
+        """The end offset of the newest batch with a priority that this process has applied. It is only a hint for queue
+        leaders: it is not stored, and decides nothing.
+        """
         self._dirty: set[ProducerId] = set()
         self._dirty_ids: dict[int, NamedBatch | None] = {}
         """Changed message ids by number. None marks an id that was forgotten."""

@@ -86,7 +86,7 @@ class NamedBatch:
 
     @classmethod
     def of_records(cls, number: int, ids: Sequence[str], placement: LogPosition) -> list[NamedBatch]:
-        """One for each record of a batch, numbered from `number` on."""
+        """Return one entry for each record of a batch, numbered from `number` on."""
         first, rest = placement.base_offset, (placement.index, placement.term, placement.wall_ms, placement.log_tick)
         return [cls(number + at, record_id, 1, 0, Offset(first + at), *rest) for at, record_id in enumerate(ids)]
 
@@ -222,7 +222,7 @@ class MessageIdOverlay:
         return known if known is not None and self._counts(known, log_tick) else None
 
     def note(self, batch: SentBatch, placement: LogPosition) -> None:
-        """`batch`, which is new, has been proposed at `placement`."""
+        """Record that the new `batch` was proposed at `placement`."""
         self._note_named([NamedBatch.of(self._total, batch, placement)], placement.index)
 
     def note_records(self, ids: Sequence[str], placement: LogPosition) -> None:

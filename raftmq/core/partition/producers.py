@@ -388,7 +388,7 @@ class ProducerOverlay:
         return decide(self.get(batch.producer_id or batch.transaction, log_tick), batch)
 
     def note(self, batch: SentBatch, placement: LogPosition) -> None:
-        """`batch` was decided to be appended, and has been proposed at `placement`."""
+        """Record that `batch` was accepted, and proposed at `placement`."""
         producer_id = batch.producer_id or batch.transaction
         if producer_id:
             state = advance(self.get(producer_id, placement.log_tick), batch, placement)

@@ -14,8 +14,8 @@ class RaftConfig:
     alive, and the time within which a leader without a quorum steps down.
 
     The configured value is a lower bound. A host whose processes run late reports an adaptive election timeout
-    (``RaftNode``, `patience`), and all of these times and all retransmission timeouts grow in proportion. Each replica
-    may then have its own election timeout, which may change at any moment. That is sound for these reasons:
+    (``RaftNode``, `adaptive_timeout`), and all of these times and all retransmission timeouts grow in proportion. Each
+    replica may then have its own election timeout, which may change at any moment. That is sound for these reasons:
 
     *Safety* rests on terms, on one durable vote per term and on majorities, and not on time at all. A read is confirmed
     by its own round (``read_index``), not by a lease. So a leader with a longer timeout than the replicas that replaced

@@ -1,4 +1,4 @@
-"""What one replica is made of, whatever its role: term, vote, log, commit, configuration, and its outbox.
+"""The state that all roles of a replica share: term, vote, log, commit index, configuration and outbox.
 
 Roles decide, and change this state through the methods below, each of which keeps one invariant:
 
@@ -33,7 +33,7 @@ LONG_AGO = Tick(-(2**62))
 
 @dataclass(slots=True)
 class PendingReady:
-    """Work that gathers until the host takes it."""
+    """The work that accumulates until the host takes the next Ready."""
 
     entries: list[Entry] = field(default_factory=list)
     truncate_from: LogIndex | None = None
@@ -56,7 +56,7 @@ class PendingReady:
 
 
 QUICK_ELECTIONS = 8
-"""Elections that follow each other quickly after the leader was lost for certain."""
+"""The number of elections that use a short timeout after the leader is known to be dead."""
 
 
 class Core:
@@ -88,7 +88,7 @@ class Core:
         self.durability = Durability(restored.hard_state.term, restored.last_index)
         self.suspect = restored.suspect
         self.terms_refused = 0
-        """Messages dropped for a term that no honest cluster can have come to."""
+        """The number of messages dropped for a term that no correct cluster can have reached."""
         self.heard_commit: LogIndex | None = None
         """The highest commit index that a leader has named to this process, whether the log reaches so far or not."""
         self.leader: ReplicaId | None = None
@@ -122,11 +122,11 @@ class Core:
 
     @property
     def may_campaign(self) -> bool:
-        """A voter, with a disk that can be believed.
+        """Whether this replica may start an election: it is a voter, and is not suspect.
 
-        Also one that its newest configuration removes, as long as that is not known to be committed: no replica but
-        it may hold that entry, and no other log may then be as up to date (dissertation, section 4.2.2). It does
-        not count itself, because votes are counted by the newest configuration.
+        That includes a voter that its newest configuration removes, as long as that is not known to be committed: no
+        replica but it may hold that entry, and no other log may then be as up to date (dissertation, section 4.2.2). It
+        does not count itself, because votes are counted by the newest configuration.
         """
         in_doubt = self.memberships.since(self.commit_index)
         return not self.suspect and any(self.me in membership.all_voters for membership in in_doubt)
@@ -138,8 +138,7 @@ class Core:
     # -- term and vote -------------------------------------------------------------------------------------------
 
     def set_term(self, term: Term, vote: ReplicaId | None = None) -> None:
-        """Enter a higher term. Answers to appends of an older term that have not left are dropped: they are of no use
-        any more."""
+        """Enter a higher term. Unsent replies to appends of an older term are dropped, since they are of no use."""
         assert term > self.term, f"term would fall from {self.term} to {term}"
         self.merge_leader_contact()  # the timer runs from there, and who led is forgotten now
         self.hard_state = HardState(term, vote)
@@ -228,7 +227,7 @@ class Core:
         self.now = max(self.now, now)
 
     def draw_timer(self) -> None:
-        """Start the election timer anew, with a new random length (Raft, section 5.2)."""
+        """Restart the election timer with a new random length (Raft, section 5.2)."""
         if self._quick_elections:
             self._quick_elections -= 1
             self._start_timer(self.config.lost_leader_timeout)
@@ -236,7 +235,7 @@ class Core:
             self.draw_full_timer()
 
     def draw_full_timer(self) -> None:
-        """The same where this replica has voted: an election is under way, and takes as long as two disks do."""
+        """Restart the timer at full length, as after a vote: an election is in progress, and needs two disk writes."""
         self._start_timer(self.config.election_timeout)
 
     @property
@@ -248,7 +247,7 @@ class Core:
         return max(least, self._adaptive_timeout(None if self.leader == self.me else self.leader))
 
     def stretched(self, ticks: int) -> int:
-        """What takes `ticks` where the configured election timeout is enough, as long as it takes now."""
+        """Scale `ticks` by the ratio of the adaptive election timeout to the configured one."""
         least, timeout = self.config.election_timeout, self.election_timeout
         return ticks if timeout == least else ticks * timeout // least
 
@@ -272,12 +271,12 @@ class Core:
 
     @property
     def election_deadline(self) -> Tick:
-        """By the patience of this moment: a timer that was drawn in quieter times has become longer since."""
+        """When the election timer fires. It follows the current adaptive timeout, even if it was started earlier."""
         return Tick(self._timer_start + self.stretched(self._timer_length))
 
     @property
     def is_patient(self) -> bool:
-        """The timer that runs is none of the short ones."""
+        """Whether the running timer has full length, unlike the short ones after a leader's death."""
         return self._timer_length >= self.config.election_timeout
 
     def heard_leader(self, leader: ReplicaId) -> None:
@@ -290,8 +289,9 @@ class Core:
             self.draw_timer()
 
     def lost_a_vote(self) -> None:
-        """A live voter prefers another candidate. After a leader's death that is soon decided anew: the vote that
-        is missing may be the dead one's."""
+        """Record a refused vote. After a leader's death the election is retried soon, because the missing vote may be
+        the dead leader's.
+        """
         if self._quick_elections:
             self.draw_timer()
 
@@ -320,7 +320,7 @@ class Core:
             self.led_until = max(self.led_until, at)
 
     def campaign_allowed(self) -> bool:
-        """What the host says to an election here and now."""
+        """Return whether the host allows an election now."""
         return self._campaign_allowed is None or self._campaign_allowed()
 
     def host_contact(self, member: ReplicaId) -> Tick:
@@ -346,7 +346,7 @@ Handlers = Mapping[type[Message], Callable[[Any, Any], None]]
 
 
 class RoleBehaviour:
-    """What every role has in common, and how roles follow each other (Raft, figure 4; dissertation, section 9.6).
+    """The base class of the roles, which follow each other as shown (Raft, figure 4; dissertation, section 9.6).
 
                      timer                      pre-votes of a quorum               votes of a quorum
     FOLLOWER ----------------> PRE_CANDIDATE ------------------------> CANDIDATE --------------------> LEADER
@@ -355,7 +355,7 @@ class RoleBehaviour:
      +----------------------------+------------------------------------------+---------------------------+
           a live leader, a higher term, a lost vote; for a leader also: no quorum within an election timeout
 
-    A role: a dispatch table of the messages it takes, and what time and durability mean to it.
+    A role has a dispatch table of the messages that it handles, and hooks for time and durability.
     """
 
     role: ClassVar[Role]
@@ -374,7 +374,7 @@ class RoleBehaviour:
         """Act if ``deadline`` has been reached."""
 
     def deadline(self) -> Tick | None:
-        """The next tick at which ``tick`` would act. None: never, unless something else happens first."""
+        """Return the next tick at which ``tick`` would act, or None if only another input can cause that."""
         return None
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:

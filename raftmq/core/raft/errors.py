@@ -1,19 +1,19 @@
-"""Refusals of the consensus core. Each one means: nothing was changed.
+"""The errors of the consensus core. Each RaftError means that nothing was changed.
 
-RaftRefusal
-├── NotLeader            ask the leader (or wait: leadership is being handed over)
+RaftError
+├── NotLeader            send the request to the leader, or wait while leadership is being transferred
 ├── TooMuchUncommitted   the quorum is gone or slow: back off
-├── MembershipRefused    a change is under way, or the target makes no sense
+├── MembershipRefused    a change is in progress, or the target is invalid
 └── TransferRefused      the target may not lead
 
-``HistoryConflict`` is none of them: a promise of the cluster was broken before this replica was asked.
+``HistoryConflict`` is not a RaftError: it means that a guarantee of the cluster was broken earlier.
 """
 
 from __future__ import annotations
 
 
 class RaftError(Exception):
-    """Base of everything that ``RaftNode`` refuses to do."""
+    """The base class of the errors with which ``RaftNode`` rejects a request."""
 
 
 class NotLeader(RaftError):

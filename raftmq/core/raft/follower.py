@@ -11,7 +11,7 @@ from raftmq.core.raft.types import Entry, Role
 
 
 class Follower(RoleBehaviour):
-    """Also the role of learners, of replicas outside the configuration, and of suspects: those never campaign."""
+    """The follower role. Learners, replicas outside the configuration and suspects have it too, but never campaign."""
 
     role: ClassVar[Role] = Role.FOLLOWER
 

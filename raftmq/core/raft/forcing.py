@@ -1,7 +1,9 @@
-"""Going on without a majority, where most replicas of a group are lost for good. Nothing else comes through here.
+"""Forced reconfiguration, which lets a group continue after it has permanently lost a majority of its replicas.
 
-Raft cannot tell a majority that is lost from one that is cut off; the operator who orders this can, and answers for it.
-Two steps, each of them durable before the next:
+It is used for nothing else.
+
+Raft cannot tell a majority that is lost from one that is cut off; the operator who orders this can, and takes
+responsibility for it. Two steps, each of them durable before the next:
 
     1.  every replica that is left *stands back* in a new term above all that any of them knows: it is suspect from
         then on, neither votes nor stands, and takes nothing from a leader of an older term
@@ -38,7 +40,7 @@ from raftmq.core.raft.types import Membership
 ERA = 1 << 20
 """Terms in an era: more elections than a group has between two recoveries, or than lost replicas held by themselves."""
 _PART = 1 << 10
-"""Of them, for each node."""
+"""The terms of an era that are reserved for each node."""
 
 
 def era(term: Term) -> int:
@@ -52,7 +54,7 @@ def next_era(newest: Term, leader: ReplicaId) -> Term:
 
 
 class ForcedReconfiguration:
-    """The part of ``RaftNode`` that does it."""
+    """The methods of ``RaftNode`` that carry out a forced reconfiguration."""
 
     _core: Core
 

@@ -37,7 +37,7 @@ class ReadRounds:
     Nothing is asked before an entry of the leader's own term is committed: until then its commit index may be behind
     what an earlier leader has already acknowledged.
 
-    Requests that wait for a round, and rounds that wait for a quorum. One instance for one term.
+    An instance serves one term. It holds the requests that wait for a round, and the rounds that wait for a quorum.
     """
 
     __slots__ = ("_requests", "_rounds", "newest")
@@ -86,7 +86,7 @@ ALWAYS = 2**62
 
 
 class Leader(RoleBehaviour):
-    """One instance for one term."""
+    """The leader role. Each instance serves one term."""
 
     role: ClassVar[Role] = Role.LEADER
 
@@ -139,7 +139,7 @@ class Leader(RoleBehaviour):
 
     @property
     def can_serve(self) -> bool:
-        """... and applied: its state machine is as new as anything that was ever acknowledged."""
+        """Whether the no-op is also applied, so that the state machine has everything that was ever acknowledged."""
         return self.core.applied_index >= self._first_index
 
     def match_index(self, member: ReplicaId) -> LogIndex:
@@ -176,7 +176,7 @@ class Leader(RoleBehaviour):
         return self._append(EntryKind.MEMBERSHIP, None, 0, first_step(self.core.membership, target))
 
     def force_membership(self, target: Membership) -> None:
-        """Whatever the configuration before was, and without asking its majority: see ``forcing``."""
+        """Append `target` regardless of the previous configuration and without its majority: see ``forcing``."""
         self._append(EntryKind.MEMBERSHIP, None, 0, target)
 
     def membership_changed(self) -> None:
@@ -219,7 +219,7 @@ class Leader(RoleBehaviour):
         self._hand_over()
 
     def _hand_over(self) -> None:
-        """Only once the target holds the whole log; it would lose the election otherwise."""
+        """Send TimeoutNow once the target holds the whole log. It would lose the election before that."""
         core, target = self.core, self.transfer_target
         if target is not None and self.match_index(target) == core.log.last:
             core.send_now(TimeoutNow(core.me, target, core.term))
@@ -261,7 +261,7 @@ class Leader(RoleBehaviour):
         if progress is None or (reply.match_index > core.log.last and not reply.rejected):
             return
         if reply.admission != progress.admission:
-            return  # of a replica that was removed since, which had the same name
+            return  # from a replica with the same id that was removed since
         progress.heard(core.now)
         progress.reported(reply.suspect)
         self.has_appends = True
@@ -351,14 +351,14 @@ class Leader(RoleBehaviour):
         self._heartbeat_at = core.now
 
     def deadline(self) -> Tick | None:
-        """The earliest of: what there is to do, loss of quorum."""
+        """Return the earlier of the next pending work and the time at which the quorum would be lost."""
         due = self._work_due()
         if self.core.membership.all_voters - {self.core.me}:
             due.append(self._quorum_until)
         return min(due, default=None)
 
     def _work_due(self) -> list[Tick]:
-        """Heartbeat or repetition of a read round, retry, end of a transfer."""
+        """Return the deadlines of the next heartbeat or repeated read round, retry, and end of a transfer."""
         core, retry_at = self.core, self.replication.retry_at()
         due = [] if retry_at is None else [retry_at]
         if self.transfer_target is not None:

@@ -133,34 +133,34 @@ class _Mark:
     term: Term
     index: LogIndex
     durable_to: LogIndex
-    """What the mark is worth. Invariant: <= index, and never touched by a truncation since."""
+    """The index that the mark vouches for. Invariant: it is <= index, and no truncation has touched it since."""
     count: int = 1
     """How many Readies in a row had this very mark (an idle group must not gather marks)."""
 
 
 class Durability:
-    """What of this replica's log is on disk, by marks that come back late.
+    """Tracks how much of this replica's log is durable, from persistence marks that come back late.
 
     Every Ready is handed out with a mark: the term it was issued in and the last index of the log after it. When its
     batch is durable the mark comes back. By then the log may have changed:
 
-        Ready A   term 3, entries ..10         mark (3, 10)   written, sync under way
+        Ready A   term 3, entries ..10         mark (3, 10)   written, sync in progress
         truncate from 8, append 8' 9' 10'                     by another leader
         mark (3, 10) comes back                               10 is durable; 10' is not
 
     Taking the mark at its word would call 10' durable, and a leader that counts itself (or a checker that trusts it)
     would be wrong. Comparing the term at the index is not enough either: a later leader may bring back an entry with
     the very index and term that were cut before (A, B, A), which is in the log but not yet on disk again. So the marks
-    that are under way are kept, and a truncation lowers every one of them: a mark then claims exactly what has been in
-    the log, untouched, ever since it was issued.
+    in flight are kept, and a truncation lowers every one of them. A mark then claims exactly what has been in the log,
+    untouched, ever since it was issued.
 
     Marks come back in the order of the Readies, and two of them may look alike: (3, 10) before the truncation and (3,
-    10) after it. So each one counts, even of a Ready that had nothing to write, and the oldest that fits is meant. A
-    host that leaves out the marks of Readies that had nothing to write says so: otherwise an older mark than the one
-    meant may be found, which claims less, and an idle replica would take that for the truth until the next entry. A
-    mark that is not under way says nothing new and is ignored.
+    10) after it. So each one counts, even that of a Ready with nothing to write, and a returning mark matches the
+    oldest equal one. A host that does not return the marks of such Readies must withdraw them. Otherwise an older mark
+    than the intended one may match, which claims less, and an idle replica would believe that until the next entry. A
+    mark that is not in flight says nothing new and is ignored.
 
-    The persisted index and the newest durable term, from the marks that came back.
+    `index` is the persisted index and `term` the newest durable term, according to the marks that came back.
     """
 
     __slots__ = ("_in_flight", "index", "term")
@@ -172,7 +172,7 @@ class Durability:
 
     @property
     def in_flight(self) -> int:
-        """How many different marks are under way."""
+        """The number of distinct marks in flight."""
         return len(self._in_flight)
 
     def issue(self, term: Term, last: LogIndex) -> None:
@@ -198,7 +198,7 @@ class Durability:
             mark.durable_to = min(mark.durable_to, kept)
 
     def persisted(self, term: Term, index: LogIndex) -> bool:
-        """A mark came back. Returns whether it was one that is under way (the oldest such one is meant)."""
+        """Record that a mark came back, and return whether it was in flight. It matches the oldest equal mark."""
         position = next((n for n, m in enumerate(self._in_flight) if (m.term, m.index) == (term, index)), None)
         if position is None:
             return False

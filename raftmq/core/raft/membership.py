@@ -1,17 +1,17 @@
-"""Configurations: how one follows another, and which one holds at an index.
+"""Raft configurations: membership changes, quorums, and which configuration holds at an index.
 
     stable --(one voter more or less, or learners only)--> stable
-    stable --(anything else)--> joint --(leave, proposed by the leader by itself)--> stable
+    stable --(anything else)--> joint --(leave, which the leader proposes automatically)--> stable
 
-A configuration is in force from the moment it is appended, committed or not (dissertation, section 4.1); when
-its entry is truncated, the one before holds again. A change may begin only when the previous one is committed
-and the leader has committed an entry of its own term: without the latter, single-server changes proposed by
-two leaders in turn can give two disjoint majorities.
+A configuration is in force from the moment it is appended, committed or not (dissertation, section 4.1); when its entry
+is truncated, the one before holds again. A change may begin only when the previous one is committed and the leader has
+committed an entry of its own term: without the latter, single-server changes proposed by two leaders in turn can give
+two disjoint majorities.
 
-Majorities, simple and joint (Raft, section 6): of numbers, and of votes.
+Quorums, over numbers and over votes, are simple or joint majorities (Raft, section 6).
 
-A joint configuration decides only what both of its halves decide. An empty half decides nothing; ``outgoing``
-is empty exactly when a configuration is not joint, and then there is one half.
+A joint configuration decides only what both of its halves decide. An empty half decides nothing; ``outgoing`` is empty
+exactly when a configuration is not joint, and then there is one half.
 """
 
 from __future__ import annotations
@@ -39,15 +39,15 @@ def halves(membership: Membership) -> tuple[frozenset[ReplicaId], ...]:
 
 
 def majority(voters: int) -> int:
-    """How many of so many are needed to decide: the least number of which any two choices overlap."""
+    """Return the size of a majority of `voters`: the smallest size at which any two subsets overlap."""
     return voters // 2 + 1
 
 
 def quorum_value(membership: Membership, value_of: Callable[[ReplicaId], int]) -> int | None:
     """The largest number that a quorum has reached. None: there are no voters.
 
-    Of match indexes this is the index that is safe to commit; of contact ticks, when a quorum was last heard;
-    of acknowledged rounds, the last read round that a quorum confirmed.
+    For match indexes, this is the index that is safe to commit. For contact ticks, it is when a quorum was last heard.
+    For acknowledged rounds, it is the last read round that a quorum confirmed.
     """
     lowest: int | None = None
     for voters in halves(membership):

@@ -45,7 +45,7 @@ class RequestVote(Message):
 
 @frozen
 class VoteReply(Message):
-    """``term``: of a granted (pre-)vote the term asked for; of a refusal the sender's own term."""
+    """The reply to a RequestVote. ``term`` is the requested term if granted, and otherwise the sender's own term."""
 
     granted: bool
     pre_vote: bool = False
@@ -68,14 +68,16 @@ class AppendEntries(Message):
 
 @frozen
 class AppendReply(Message):
-    """``match_index``: the sender holds the leader's log up to here, durably.
+    """The reply to an AppendEntries or an InstallSnapshot.
 
-    On ``rejected`` it is a *hint* instead: the largest index at which the logs may agree, and ``hint_term`` the
-    sender's term there (fast back-up, Raft, end of section 5.3). ``prev_index`` echoes what was rejected, so that
-    a stale rejection is recognised. ``suspect``: this replica is not to be counted as in sync yet.
-    ``commit_index`` is the sender's: the leader repeats a new commit index until it sees it here. ``admission``: of
-    the message that is answered. A replica that is removed and comes back to the same disk has the name of the one
-    before; what that one held says nothing about it.
+    ``match_index`` means that the sender durably holds the leader's log up to there. If ``rejected``, it is a *hint*
+    instead: the largest index at which the logs may agree, and ``hint_term`` is the sender's term there (fast back-up,
+    Raft, end of section 5.3). ``prev_index`` echoes what was rejected, so that a stale rejection is recognised.
+
+    ``suspect`` means that this replica must not count as in sync yet. ``commit_index`` is the sender's: the leader
+    repeats a new commit index until it sees it here. ``admission`` echoes that of the request. It is needed because a
+    replica that is removed and comes back on the same disk has the same id as before, and what it held then says
+    nothing about what it holds now.
     """
 
     match_index: LogIndex
@@ -89,7 +91,7 @@ class AppendReply(Message):
 
 @frozen
 class Heartbeat(Message):
-    """``round`` numbers read-index rounds of this term (0: liveness only)."""
+    """A leader's heartbeat. ``round`` numbers the read-index rounds of this term, and is 0 for liveness only."""
 
     commit_index: LogIndex
     round: int = 0
@@ -116,13 +118,13 @@ class TimeoutNow(Message):
 
 @frozen
 class AppendOrder:
-    """Not a message: what the core asks the host to turn into an ``AppendEntries``.
+    """An instruction to the host to build an ``AppendEntries``. It is not itself a message.
 
-    The host reads entries [``first``, ``last``] (or fewer: at least one where ``first <= last``, at most
-    ``max_bytes`` of them unless a single one is larger), checks each against ``runs``, builds the message and
-    calls ``RaftNode.sent``. An empty range (``last == first - 1``) is a message without entries: a probe, or a
-    new commit index. An order is only good in the pass it was taken in, and while ``term`` is the node's term
-    and ``first`` is not below the log start.
+    The host reads entries [``first``, ``last``] (or fewer: at least one where ``first <= last``, at most ``max_bytes``
+    of them unless a single one is larger), checks each against ``runs``, builds the message and calls
+    ``RaftNode.sent``. An empty range (``last == first - 1``) is a message without entries: a probe, or a new commit
+    index. An order is only good in the pass it was taken in, and while ``term`` is the node's term and ``first`` is not
+    below the log start.
     """
 
     target: ReplicaId
@@ -156,8 +158,9 @@ class Ready:
     entries: tuple[Entry, ...]
     """To be appended, contiguous, starting at ``truncate_from`` or at the end of the log."""
     snapshot: SnapshotMeta | None
-    """A snapshot that a leader orders this replica to fetch and install. None: nothing ordered. The order is
-    repeated while the leader hears nothing: a fetch that is under way goes on."""
+    """A snapshot that a leader orders this replica to fetch and install. None: nothing ordered. The order is repeated
+    while the leader hears nothing: a fetch that is in progress continues.
+    """
     send_now: tuple[Message, ...]
     """May leave before the batch is durable."""
     send_after_persist: tuple[Message, ...]

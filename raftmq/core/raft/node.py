@@ -49,8 +49,9 @@ from raftmq.core.raft.voting import Candidate, PreCandidate
 LIMIT = 2**62
 """No term or index of an honest cluster comes anywhere near."""
 TERM_JUMP_MAX = 2**32
-"""A term may be higher than the replica's own by so much: an election a second takes a century to get there. Without
-this one forged message could use up the terms that there are, and the group would never elect again."""
+"""The most that a message's term may exceed the replica's own. One election per second takes a century to get there.
+Without this limit, one forged message could use up all terms, and the group could never elect again.
+"""
 
 FROM_LEADER = (AppendEntries, Heartbeat, InstallSnapshot, TimeoutNow)
 REPLIES = (VoteReply, AppendReply, HeartbeatReply)
@@ -169,12 +170,12 @@ class Transitions:
 
 
 class RaftNode(ForcedReconfiguration):
-    """See the module docstring for the contract.
+    """One replica of a Raft group. The module docstring gives the caller's contract.
 
     ``last_contact(member)``: the newest tick at which the host knows that `member` was alive *and agreed with this
-    replica on the present term and leader* of this group (a very old tick if never). For a follower it is asked
-    about the leader, for a leader about its followers. Its answer is merged (max) with what the core saw itself,
-    whenever the core must decide whether someone is alive: at its own deadlines and before it answers a vote.
+    replica on the present term and leader* of this group (a very old tick if never). For a follower it is asked about
+    the leader, for a leader about its followers. Its answer is merged (max) with what the core saw itself, whenever the
+    core must decide whether someone is alive: at its own deadlines and before it answers a vote.
 
     ``campaign_allowed()``: asked before every pre-vote. If the host says no, it calls ``campaign`` later.
 
@@ -182,9 +183,9 @@ class RaftNode(ForcedReconfiguration):
     of a majority. Where that is longer than the configured election timeout, it takes its place: see ``RaftConfig``.
 
     A *suspect* replica (``InitialState.suspect``: its disk may have lost synced entries) never campaigns and grants
-    neither votes nor pre-votes. It is cleared when a leader of a term at or above the raised one has committed an
-    entry of that term and this replica's verified log reaches that commit index: such a leader was elected without
-    its vote, after the loss, so it holds every committed entry.
+    neither votes nor pre-votes. It is cleared when a leader of a term at or above the raised one has committed an entry
+    of that term and this replica's verified log reaches that commit index: such a leader was elected without its vote,
+    after the loss, so it holds every committed entry.
     """
 
     def __init__(
@@ -212,8 +213,11 @@ class RaftNode(ForcedReconfiguration):
         self._core.role.tick()
 
     def set_clock(self, now: Tick) -> None:
-        """It is `now`, and nothing else has happened. To be said before anything leaves: patience is counted from what
-        the core takes for the present, and in a group that was idle its last input is long ago."""
+        """Advance the clock without acting on it.
+
+        Call this before sending anything. Timeouts are counted from the core's idea of the present, and the last input
+        of an idle group was long ago.
+        """
         self._core.advance_clock(now)
 
     def step(self, message: Message, now: Tick) -> None:
@@ -240,7 +244,7 @@ class RaftNode(ForcedReconfiguration):
         return isinstance(message, VoteReply) and message.pre_vote and message.granted
 
     def _answer_stale(self, message: Message) -> None:
-        """A leader of an older term is told the newer one, so that it steps down; everything else is dropped."""
+        """Send the newer term to a leader of an older one, so that it steps down. Other stale messages are dropped."""
         core = self._core
         reply: Message
         if isinstance(message, Heartbeat):
@@ -258,14 +262,14 @@ class RaftNode(ForcedReconfiguration):
         return self._leader().propose(kind, payload, size)
 
     def expect_room(self, size: int) -> None:
-        """Raises what ``propose`` of so many bytes would."""
+        """Raise the error that ``propose`` would raise for an entry of `size` bytes."""
         self._leader().expect_room(size)
 
     def change_membership(self, target: Membership) -> LogIndex:
-        """Propose a new configuration. Needs a committed entry of this term and no change under way.
+        """Propose a new configuration. Needs a committed entry of this term and no change in progress.
 
-        More than one voter changed, or any voter replaced: goes by joint consensus, and the leader proposes the
-        second half by itself when the first commits. Raises NotLeader, MembershipRefused.
+        If more than one voter changes or a voter is replaced, this uses joint consensus, and the leader proposes the
+        second half automatically when the first commits. Raises NotLeader, MembershipRefused.
         """
         return self._leader().change_membership(target)
 
@@ -427,8 +431,11 @@ class RaftNode(ForcedReconfiguration):
         return self._core.role.deadline()
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """Replicas for whose sake alone there is a deadline, with a ``last_contact`` of `since` or later: while that is
-        never an election timeout old, ``tick`` is not needed before the next input. Empty: there are none such."""
+        """Return the replicas whose liveness is the only reason for the deadline, or [] if there are other reasons.
+
+        All of them have a ``last_contact`` of `since` or later. As long as that contact never gets an election timeout
+        old, ``tick`` is not needed before the next input.
+        """
         return self._core.role.idle_while_alive(since)
 
     def status(self) -> RaftStatus:

@@ -43,15 +43,17 @@ class ProgressState(Enum):
 
 @dataclass(slots=True)
 class Progress:
-    """Invariants: ``match_index < next_index``; ``match_index`` never falls; the window is empty unless REPLICATE.
+    """The leader's replication state for one member.
 
-    What a member acknowledged in this term stays true in this term: it was durable when it said so, and a
-    follower never truncates what it holds in common with its leader. A disk that lost it is another replica, or
-    is suspect and comes back with a higher term, which ends this leader's. A replica that is removed and comes back to
-    the same disk, empty, within the term is named like the one before: it is admitted anew, with a progress of its own,
-    and only answers to messages of this ``admission`` count for it. That must be the leader's number, and not one that
-    the replica gives itself: an answer of the one before may be all that has been heard when it is looked at, and
-    whatever lowered the match index later, an entry could have been committed by then.
+    Invariants: ``match_index < next_index``; ``match_index`` never falls; the window is empty unless REPLICATE.
+
+    What a member acknowledged in this term stays true in this term: it was durable when it said so, and a follower
+    never truncates what it holds in common with its leader. A disk that lost it is another replica, or is suspect and
+    comes back with a higher term, which ends this leader's. A replica that is removed and comes back to the same disk,
+    empty, within the term is named like the one before: it is admitted again, with a progress of its own, and only
+    answers to messages of this ``admission`` count for it. That must be the leader's number, and not one that the
+    replica gives itself: an answer of the one before may be all that has been heard when it is looked at, and whatever
+    lowered the match index later, an entry could have been committed by then.
     """
 
     config: RaftConfig
@@ -80,7 +82,7 @@ class Progress:
     _ordered_at: Tick = Tick(0)
     """SNAPSHOT: when the order was sent last."""
     _unanswered: int = 0
-    """PROBE: so many probes in a row got no answer in time. REPLICATE: so many loss checks did."""
+    """The number of consecutive unanswered probes (PROBE) or loss checks (REPLICATE)."""
     _is_loss_check_due: bool = False
     """REPLICATE: the window has stalled, and one more append must follow it even if it is full."""
     _notified_at: Tick = Tick(0)
@@ -252,7 +254,7 @@ class Progress:
         self.suspect, self._cleared = True, False
 
     def restart(self) -> None:
-        """Nothing that is under way is counted on any more; what was acknowledged still is."""
+        """Stop relying on the messages in flight. What was acknowledged still counts."""
         if self.state is ProgressState.REPLICATE:
             self._enter(ProgressState.PROBE)
             self.next_index = LogIndex(self.match_index + 1)
@@ -306,9 +308,9 @@ class Progress:
 
 
 class ProgressTracker:
-    """What a leader sends to its members: append orders, heartbeats, orders to fetch a snapshot, and repetitions.
+    """The progress of all members in one leader's term.
 
-    The members of one leader's term, each with its progress.
+    It decides what the leader sends to each: append orders, heartbeats, snapshot orders and retransmissions.
     """
 
     __slots__ = ("_admissions", "_core", "_progress")
@@ -342,8 +344,9 @@ class ProgressTracker:
         return [member for member, p in self.items() if p.may_send(log.last, commit, now)]
 
     def next_append(self, member: ReplicaId, bare: bool) -> AppendOrder | None:
-        """The next message for `member`. One that needs what the log no longer has is told to fetch a snapshot.
-        ``bare``: as if the log ended where the member is."""
+        """The next message for `member`. A member that needs trimmed entries gets a snapshot order instead. ``bare``:
+        as if the log ended where the member is.
+        """
         core, progress = self._core, self._progress.get(member)
         if progress is None:
             return None

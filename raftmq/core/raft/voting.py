@@ -1,11 +1,11 @@
-"""Answering requests for votes: the same in every role.
+"""Elections: answering requests for votes, which is the same in every role, and the two candidate roles.
 
-A vote is refused without a further look while this replica knows a live leader: one that was heard within the
-minimum election timeout (dissertation, sections 4.2.3 and 6.4). Neither a replica that was cut off, nor one
-that was removed and does not know it, can then depose a working leader. Only the leader's own order to take
-over gets past that. A leader is its own live leader: if its quorum were gone it would have stepped down.
+A vote is refused outright while this replica knows a live leader: one that was heard within the minimum election
+timeout (dissertation, sections 4.2.3 and 6.4). Neither a replica that was cut off, nor one that was removed and does
+not know it, can then depose a working leader. Only the leader's own order to take over gets past that. A leader is its
+own live leader: if its quorum were gone it would have stepped down.
 
-Standing for election: first asking whether it could be won (pre-vote), then for real (Raft, section 5.2).
+A candidate first asks whether it could win (pre-vote), and only then stands for election (Raft, section 5.2).
 """
 
 from __future__ import annotations
@@ -118,7 +118,10 @@ class _CandidateBase(RoleBehaviour):
 
 
 class PreCandidate(_CandidateBase):
-    """Asks for the term it would take. Nothing is written and the term stays: it may ask for ever, harmlessly."""
+    """The pre-vote role, which asks about the term it would take.
+
+    Nothing is written and the term stays the same, so it may ask forever without harm.
+    """
 
     role: ClassVar[Role] = Role.PRE_CANDIDATE
 
@@ -142,7 +145,7 @@ class PreCandidate(_CandidateBase):
 
 
 class Candidate(_CandidateBase):
-    """Has entered a new term and voted for itself; that vote counts from when it is durable, like any other."""
+    """The candidate role. It has entered a new term and voted for itself, and that vote counts once it is durable."""
 
     role: ClassVar[Role] = Role.CANDIDATE
 

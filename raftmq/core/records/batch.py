@@ -93,11 +93,11 @@ class CheckedBatch:
     crc: int
     """CRC-32C of `payload`."""
     producer_id: ProducerId
-    """0: not idempotent."""
+    """The idempotent producer, or 0 if there is none."""
     producer_epoch: int
     first_sequence: int
     message_id: str = ""
-    """Empty: none."""
+    """The deduplication id, or "" if there is none."""
     priority: int = 0
     """The highest of its records', as its header says."""
     transaction: ProducerId = ProducerId(0)

@@ -33,7 +33,7 @@ class Columns(NamedTuple):
     values: Iterable[bytes | None]
     headers: Iterable[tuple[Header, ...]]
     timestamps_ms: Iterable[int | None]
-    """None: the producer set none."""
+    """The timestamp is None where the producer set none."""
 
     def offsets(self, base: int) -> Sequence[int]:
         """Return the offsets of the records, given the batch's base offset."""

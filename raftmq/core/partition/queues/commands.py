@@ -346,7 +346,7 @@ class Granted:
     """The records that a grant leased, in delivery order. If none was ready, it is empty and there is no lease."""
 
     lease: LeaseId
-    """0 without records."""
+    """The lease id, or 0 if no record was granted."""
     deadline: int
     """Log tick at which the lease ends."""
     offsets: Sequence[int]
@@ -391,7 +391,7 @@ class Settled:
 @frozen
 class Extended:
     deadline: int
-    """Log tick."""
+    """The log tick at which the lease ends."""
 
 
 @frozen
@@ -399,7 +399,7 @@ class Retimed:
     statuses: Sequence[Status]
     """OK or LEASE_EXPIRED, in the order of the op's offsets."""
     deadline: int
-    """Log tick."""
+    """The log tick at which the leases end."""
 
 
 @frozen

@@ -55,7 +55,7 @@ class QueueCounter(IntEnum):
     HIDDEN = 14
     """Offsets since the group's start at which there is no message. Since cluster version 10."""
     PURGED = 15
-    """Since cluster version 11."""
+    """Records removed by a purge. Since cluster version 11."""
 
 
 class RecordState(Enum):
@@ -289,7 +289,7 @@ class QueueGroup:
             self.keys.give_back(key)
 
     def count_delivery(self, offset: int, lease: Lease) -> None:
-        """A delivery under `lease` has ended without an acknowledgement."""
+        """Count a delivery under `lease` that ended without an acknowledgement."""
         records = self.records
         before = records.deliveries[offset]
         if not before:

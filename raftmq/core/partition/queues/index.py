@@ -75,7 +75,7 @@ class Line:
         self._first -= 1
 
     def remove(self, offset: int) -> bool:
-        """Returns whether others are left."""
+        """Remove an offset, and return whether any are left."""
         entries, first = self._entries, self._first
         if entries[first] == 2 * offset:
             first += 1
@@ -234,7 +234,7 @@ class Dispatch:
             self.ready.discard_sorted(offsets)
 
     def add_range(self, first: int, after: int) -> None:
-        """Records without priority are ready, in a group without lanes."""
+        """Add a range of ready records without a priority, in a group without lanes."""
         assert not self.is_fair
         self.ready.add_range(first, after)
 

@@ -256,7 +256,7 @@ class Leases:
         return over
 
     def reserved(self, producer_id: ProducerId) -> Collection[Lease]:
-        """Those that end with this producer's transaction."""
+        """Return the leases that end with this producer's transaction."""
         return self._reserved.get(producer_id, {}).values()
 
     def end_reserved(self, producer_id: ProducerId) -> list[Lease]:
@@ -346,7 +346,7 @@ class TokenBucket:
     def __init__(self, tokens: int = _RECORD, tick: int = 0) -> None:
         self.tokens = tokens
         self.tick = tick
-        """When they were counted."""
+        """The log tick at which the tokens were counted."""
 
     def allowed(self, rate: Rate, log_tick: int) -> int:
         """How many records may be leased at `log_tick`."""

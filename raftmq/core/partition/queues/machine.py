@@ -109,8 +109,11 @@ class Queues:
         return Offset(min(self._first_idle(group) for group in asked))
 
     def done_below(self) -> Offset:
-        """No group needs the log before this, once pinned records are held. Where a group removes final records, it may
-        be trimmed at once; if ``keeps_for_all``, only where consumer groups agree. There has to be a group."""
+        """Return the offset before which no group needs the log, once pinned records are held. There must be a group.
+
+        If a group removes closed records, the log may be trimmed there at once. With ``keeps_for_all``, the consumer
+        groups must agree too.
+        """
         return Offset(min(map(self._first_idle, self.groups.values())))
 
     def known_below(self) -> Offset:

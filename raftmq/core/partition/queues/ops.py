@@ -114,8 +114,10 @@ def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[i
 
 
 def _take(group: QueueGroup, count: int, before: int = 0) -> array[int]:
-    """The next `count` records, which are ready. Whose turn it is follows from the number of deliveries so far, with so
-    many `before` these in the same grant."""
+    """Take the next `count` ready records.
+
+    Priority turns follow from the number of deliveries so far, plus the `before` records already in the same grant.
+    """
     dispatch, records, turns = group.dispatch, group.records, group.settings.priority_turns
     if not turns or not dispatch.has_lanes:
         return dispatch.take(count)
@@ -184,7 +186,7 @@ def _overtakes(group: QueueGroup, offset: int) -> bool:
 
 
 def _acked(group: QueueGroup, offset: int, key: bytes, now: Now) -> Status:
-    """A record was closed by an acknowledgement."""
+    """Finish an acknowledgement: reset the circuit breaker and remember the processed key."""
     group.breaker.succeeded()
     if key and not group.processed.remember(key, group.settings.processed_keys_max, offset, now.wall_ms):
         return Status.ALREADY_PROCESSED

@@ -93,7 +93,7 @@ class Records:
             "redrives": self.redrives,
             "first_delivered": self.first_delivered,
         }
-        """By their fields in ``QueueRecordsRow``."""
+        """The columns, keyed by their fields in ``QueueRecordsRow``."""
 
     def set(self, column: Column, offset: int, value: int) -> None:
         if column[offset] != value:
@@ -136,7 +136,7 @@ class ParkedRecord:
     log_tick: int
     wall_ms: WallMs
     routed: bool = False
-    """It was copied to the dead-letter topic."""
+    """Whether the record was copied to the dead-letter topic."""
 
 
 @lru_cache(16)
@@ -252,7 +252,7 @@ class ProcessedKeys:
         self._known: dict[bytes, Processed] = {}
         self._order: deque[bytes] = deque()
         self.changed: dict[int, bytes | None] = {}
-        """By number; None: forgotten."""
+        """The changed keys by number. None marks a key that was forgotten."""
 
     def __len__(self) -> int:
         return len(self._known)

@@ -49,7 +49,7 @@ class QueueSettings:
     """The settings of a queue group, as the controller decided them. See ``raftmq.core.metadata.queue_groups``."""
 
     version: int = 1
-    """Grows with every change: an older one is refused."""
+    """It grows with every change, and settings with an older version are rejected."""
     ordering: Ordering = Ordering.NONE
     lease_ms: int = 30_000
     """The duration of a lease whose grant specifies none. It is at least 1."""
