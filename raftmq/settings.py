@@ -96,10 +96,10 @@ class TopicSettings(_WithDepth):
         help="Largest batch. 0: the cluster's default.",
     )  # fmt: skip
     retention_ms: int = setting(
-        0, MILLISECONDS, high=AGE_MAX_MS, help="Records may be removed that were appended so long ago; 0: never."
+        0, MILLISECONDS, high=AGE_MAX_MS, help="Records older than this may be removed; 0: never."
     )
     retention_bytes: int = setting(
-        0, BYTES, help="A partition's oldest records may be removed while so many bytes of newer ones stay; 0: never."
+        0, BYTES, help="A partition's oldest records may be removed while this many bytes of newer ones stay; 0: never."
     )
     message_id_window_ms: int = setting(
         0, MILLISECONDS, low=1_000, high=7 * 86_400_000, zero_is_default=True,
@@ -123,12 +123,12 @@ class TopicSettings(_WithDepth):
     )  # fmt: skip
     overflow: OverflowPolicy = setting(
         "reject", CHOICE, choices=_OVERFLOWS, since=2, api="depth.overflow", log="depth.overflow",
-        help="What becomes of records beyond that depth: refused, or the call waits for room, or records are dropped.",
+        help="What happens beyond the depth limit: producers are rejected or wait, or records are dropped.",
     )  # fmt: skip
     sample_one_in: int = setting(
         10, COUNT, low=2, high=_SAMPLE_MAX, since=2, zero_is_default=True,
         api="depth.sample_one_in", log="depth.sample_one_in",
-        help="With `overflow=sample`, of so many batches one is taken.",
+        help="With `overflow=sample`, one in this many batches is accepted.",
     )  # fmt: skip
     kafka_settings: str = setting(
         "", TEXT, high=4_096, since=9,
@@ -137,7 +137,7 @@ class TopicSettings(_WithDepth):
     cleanup_policy: CleanupPolicy = setting(
         "delete", CHOICE, choices=("delete", "compact", "compact_delete"), since=10,
         help="`delete`: old records are removed as `retention_ms` and `retention_bytes` say. `compact`: the newest "
-        "record of each key stays, for ever. `compact_delete`: until it is too old.",
+        "record of each key stays forever. `compact_delete`: until it is too old.",
     )  # fmt: skip
     delete_retention_ms: int = setting(
         86_400_000, MILLISECONDS, high=AGE_MAX_MS, since=10,
@@ -150,7 +150,7 @@ class TopicSettings(_WithDepth):
     )  # fmt: skip
     max_compaction_lag_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=10,
-        help="With `compact`: after so long replaced records are removed, however few they are; 0: no such time.",
+        help="With `compact`: replaced records are removed after this time, however few they are; 0: no limit.",
     )  # fmt: skip
     min_dirty_percent: int = setting(
         50, COUNT, high=100, since=10,
@@ -162,7 +162,7 @@ class TopicSettings(_WithDepth):
     )  # fmt: skip
     unused_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=11,
-        help="The topic is deleted, with its records, once nobody has read it for so long; 0: never.",
+        help="The topic is deleted, with its records, once nobody has read it for this long; 0: never.",
     )  # fmt: skip
     sqs_settings: str = setting(
         "", TEXT, high=65_536, since=12,
@@ -238,7 +238,7 @@ class QueueSettings(_WithDepth):
     )
     breaker_failures: int = setting(
         0, COUNT, high=_KEYS_MAX, since=2,
-        help="After so many failures in a row a partition pauses, then delivers one message at a time until one is "
+        help="After this many failures in a row a partition pauses, then delivers one message at a time until one is "
         "acknowledged; 0: never. Parking a message counts as no failure.",
     )  # fmt: skip
     breaker_pause_ms: int = setting(
@@ -281,7 +281,7 @@ class QueueSettings(_WithDepth):
     sample_one_in: int = setting(
         10, COUNT, low=2, high=_SAMPLE_MAX, since=5, zero_is_default=True,
         api="depth.sample_one_in", log="depth.sample_one_in",
-        help="With `overflow=sample`, of so many messages one stays.",
+        help="With `overflow=sample`, one in this many messages is kept.",
     )  # fmt: skip
     depth_counts_leased: bool = setting(
         True, BOOL, since=11, help="Whether messages that a worker has count for that depth."
@@ -292,7 +292,8 @@ class QueueSettings(_WithDepth):
     )  # fmt: skip
     message_ttl_ms: int = setting(
         0, MILLISECONDS, high=AGE_MAX_MS, since=11,
-        help="Messages expire so long after they were appended, or at their own `expires_at` if earlier; 0: only then.",
+        help="Messages expire this long after they were appended, or at their own `expires_at` if earlier; "
+        "0: only then.",
     )  # fmt: skip
     at_expiry: Literal["drop", "park"] = setting(
         "drop", CHOICE, choices=("drop", "park"), since=11,
@@ -300,7 +301,7 @@ class QueueSettings(_WithDepth):
     )  # fmt: skip
     deliveries_max: int = setting(
         0, COUNT, high=_KEYS_MAX, since=11,
-        help="A message that comes back after so many deliveries, failed or released, is parked or dropped; 0: no "
+        help="A message that comes back after this many deliveries, failed or released, is parked or dropped; 0: no "
         "limit.",
     )  # fmt: skip
     dead_letter_exchange: str = setting(
@@ -313,7 +314,7 @@ class QueueSettings(_WithDepth):
     )  # fmt: skip
     priority_turns: int = setting(
         0, COUNT, high=_KEYS_MAX, since=11,
-        help="One of so many deliveries goes to the oldest ready message, whatever its priority; 0: none.",
+        help="One in this many deliveries goes to the oldest ready message, whatever its priority; 0: none.",
     )  # fmt: skip
     single_active_worker: bool = setting(
         False, BOOL, since=11,

@@ -123,7 +123,7 @@ class NodeEntry(Model):
 class Defaults(Model):
     partitions: Annotated[int, Field(ge=1, le=1024)] = 3
     replication_factor: Annotated[int, Field(ge=1, le=7)] | None = None
-    """None: 3, or the number of nodes if that is less."""
+    """The default is 3, or the number of nodes if that is less."""
     min_in_sync_replicas: Annotated[int, Field(ge=1, le=7)] | None = None
 
 

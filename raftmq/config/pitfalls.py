@@ -43,9 +43,9 @@ def pitfalls(config: ClusterConfig) -> Iterator[str]:
 def _quorum(config: ClusterConfig, *, is_local: bool) -> Iterator[str]:
     count = len(config.nodes)
     if count == 1 and not is_local:
-        yield "nodes: there is only one: nothing works while it is away, and its disk has the only copy of everything"
+        yield "nodes: there is only one: nothing works while it is down, and its disk has the only copy of everything"
     elif count == 2:
-        yield "nodes: of two both are needed: nothing can be written while one is away. Three go on without one"
+        yield "nodes: of two both are needed: nothing can be written while one is down. Three tolerate one failure"
     elif count == 4:
         yield "nodes: four go on without one of them, as three do; it takes five to go on without two"
 
@@ -76,12 +76,12 @@ def _addresses(config: ClusterConfig) -> Iterator[str]:
         address = config.node(node.id).client_address
         key = f"nodes[{position}].{'advertised_client_host' if node.advertised_client_host else 'host'}"
         if is_loopback(address.host):
-            yield f"{key}: clients are told to dial {address}, where each machine finds only itself"
+            yield f"{key}: clients would connect to {address}, where each machine finds only itself"
         elif is_loopback(node.host) and len(config.nodes) > 1:
             yield f"nodes[{position}].host: the other nodes dial {node.host}, where each machine finds only itself"
         if (other := first.setdefault(str(address), node.id)) != node.id:
             yield (
-                f"{key}: clients are told to dial {address} for node {other}, too. Each node needs an address that "
+                f"{key}: clients would connect to {address} for node {other}, too. Each node needs an address that "
                 "leads to it alone, not to a load balancer"
             )
 
@@ -115,7 +115,7 @@ def _defaults(config: ClusterConfig) -> Iterator[str]:
         yield "defaults.replication_factor: there is one copy of each record: it is lost with its disk"
     elif 1 < replicas == config.min_in_sync_replicas and nodes > 2:
         key = "replication_factor" if replicas == 2 else "min_in_sync_replicas"
-        yield f"defaults.{key}: all {replicas} replicas are needed: while a node is away, produce is refused"
+        yield f"defaults.{key}: all {replicas} replicas are needed: while a node is down, produce is refused"
 
 
 def _times(timeouts: Timeouts) -> Iterator[str]:

@@ -58,11 +58,11 @@ def _head(layout: Layout) -> str:
     return f"""\
 {summary}
 #
-# The same file goes to every node of a cluster. It seeds the cluster once, when all nodes are empty; from then on
-# who belongs to it is kept in the cluster itself. Times are in milliseconds, sizes in bytes. What is commented out
-# has the value that is shown. `raftmq config check` looks for mistakes.
+# The same file goes to every node of a cluster. It bootstraps the cluster once, when all nodes are empty. After
+# that, the cluster itself stores its membership. Times are in milliseconds and sizes in bytes. Commented-out timeouts
+# and limits show their defaults. `raftmq config check` looks for mistakes.
 
-{_commented(f"cluster: {_scalar(layout.cluster)}", "chosen once: nodes with another name here are never talked to")}
+{_commented(f"cluster: {_scalar(layout.cluster)}", "permanent; nodes with another cluster name are rejected")}
 
 nodes:"""
 
@@ -75,41 +75,41 @@ def _nodes(layout: Layout) -> Iterator[list[str]]:
         seen[host] += 1
         data = layout.data if sharing[host] == 1 and not layout.is_local else f"{layout.data.rstrip('/')}/n{number}"
         keys = [
-            (f"id: {number}", "chosen once, never given to another machine: 1 to 2147483647"),
-            (f"host: {_scalar(host)}", "where clients and the other nodes reach it"),
-            (f"client_port: {port}", "clients (gRPC)"),
-            (f"peer_port: {port + PEER_PORTS_FROM}", "the other nodes (gRPC)"),
+            (f"id: {number}", "permanent, and never reused for another machine: 1 to 2147483647"),
+            (f"host: {_scalar(host)}", "the address at which clients and other nodes reach this node"),
+            (f"client_port: {port}", "listener for clients (gRPC)"),
+            (f"peer_port: {port + PEER_PORTS_FROM}", "listener for the other nodes (gRPC)"),
             (f"http_port: {port + HTTP_PORTS_FROM}", "/metrics for Prometheus, /healthz and /readyz"),
-            (f"data: {_scalar(data)}", "this node's directory, relative to this file"),
+            (f"data: {_scalar(data)}", "this node's data directory, relative to this file"),
         ]
         kafka, rack = f"kafka_port: {port + KAFKA_PORTS_FROM}", f"rack: {'abc'[(number - 1) % 3]}"
         amqp = f"amqp_port: {port + AMQP_PORTS_FROM}"
         sqs = f"sqs_port: {port + SQS_PORTS_FROM}"
         if layout.is_local:
-            keys.insert(-1, (kafka, "clients that speak Kafka's protocol; without it: none"))
+            keys.insert(-1, (kafka, "listener for Kafka clients; omit to disable"))
             if port + AMQP_PORTS_FROM <= 65535:
-                keys.insert(-1, (amqp, "RabbitMQ's clients (AMQP 0-9-1); without it: none"))
+                keys.insert(-1, (amqp, "listener for RabbitMQ clients (AMQP 0-9-1); omit to disable"))
             if port + SQS_PORTS_FROM <= 65535:
-                keys.insert(-1, (sqs, "clients of Amazon SQS (HTTP); without it: none"))
-            keys.append((rack, "replicas of a partition are put into different racks, if there are enough"))
+                keys.insert(-1, (sqs, "listener for Amazon SQS clients (HTTP); omit to disable"))
+            keys.append((rack, "replicas of a partition go into different racks where possible"))
         lines = [f"{'    ' if i else '  - '}{key}" for i, (key, _) in enumerate(keys)]
         if number == 1:
             lines = [_commented(line, comment) for line, (_, comment) in zip(lines, keys, strict=True)]
             if not layout.is_local:
                 lines.append(_commented(f"    # {rack}", "replicas go into different racks"))
-                lines.append(_commented(f"    # {kafka}", "clients that speak Kafka's protocol"))
-                lines.append(_commented(f"    # {amqp}", "RabbitMQ's clients (AMQP 0-9-1)"))
-                lines.append(_commented(f"    # {sqs}", "clients of Amazon SQS (HTTP)"))
+                lines.append(_commented(f"    # {kafka}", "listener for Kafka clients"))
+                lines.append(_commented(f"    # {amqp}", "listener for RabbitMQ clients (AMQP 0-9-1)"))
+                lines.append(_commented(f"    # {sqs}", "listener for Amazon SQS clients (HTTP)"))
             lines += _MORE_OF_A_NODE
         yield lines
 
 
 _MORE_OF_A_NODE = (
     "    # bind: 0.0.0.0            # listen here instead of on `host` (needs `insecure: true`, see below)",
-    "    # advertised_client_host: broker-1.example.org    # tell clients this instead of `host` ...",
+    "    # advertised_client_host: broker-1.example.org    # advertise this instead of `host` ...",
     "    # advertised_client_port: 9401                    # ... and this instead of `client_port`",
     "    # advertised_kafka_port: 9701                     # ... and this instead of `kafka_port`",
-    '    # peer_overrides: {2: "127.0.0.1:19502"}          # dial node 2 here; experiments put a proxy there',
+    '    # peer_overrides: {2: "127.0.0.1:19502"}          # reach node 2 here, e.g. through a proxy in experiments',
 )
 
 
@@ -117,48 +117,48 @@ def _defaults(nodes: int) -> str:
     replicas = min(3, nodes)
     in_sync = replicas // 2 + 1
     return f"""\
-# Of topics that do not say otherwise.
+# Defaults for new topics.
 defaults:
   partitions: 3
   replication_factor: {replicas}        # at most the number of nodes
-  min_in_sync_replicas: {in_sync}      # from the majority to the replication factor; fewer in sync: produce is refused
+  min_in_sync_replicas: {in_sync}      # from a majority to all replicas; writes fail while fewer are in sync
 """
 
 
 _SETTINGS = """\
 timeouts:
   # heartbeat_interval_ms: 100
-  # election_timeout_ms: 1000  # at least ten heartbeats; a silent leader is replaced after once to twice this time
+  # election_timeout_ms: 1000  # at least ten heartbeats; a silent leader is replaced after 1 to 2 times this
   # replica_lag_max_ms: 2000   # a replica further behind than this no longer counts as in sync
-  # session_timeout_ms: 6000   # a node silent for so long gets no new replicas or leaders
-  # produce_timeout_ms: 30000  # of produce calls that name none
-  # offsets_retention_ms: 604800000 # a consumer group without members is forgotten then; 0: never
-  # downgrade_window_ms: 259200000 # after an upgrade nodes can be put back for so long; 0: until an operator ends it
-  # shutdown_timeout_ms: 10000 # for handing leadership over before a node stops
+  # session_timeout_ms: 6000   # a node that is silent for this long gets no new replicas or leaders
+  # produce_timeout_ms: 30000  # for produce requests that set no timeout
+  # offsets_retention_ms: 604800000 # an empty consumer group expires after this time; 0: never
+  # downgrade_window_ms: 259200000 # how long upgraded nodes can be downgraded; 0: until an operator ends it
+  # shutdown_timeout_ms: 10000 # time to transfer leadership before a node stops
 
 limits:
-  # max_batch_bytes: 1048576        # of topics that do not say otherwise; at most 8388608
+  # max_batch_bytes: 1048576        # default for topics; at most 8388608
   # max_message_bytes: 16777216     # largest gRPC message
-  # memory_bytes: 0                 # of a process in all; 0: no limit
+  # memory_bytes: 0                 # total memory of a node's process; 0: no limit
   # produce_memory_bytes: 268435456 # batches waiting for their acknowledgement, per node
-  # peer_queue_bytes: 33554432      # frames waiting for one other node
-  # snapshot_bytes_per_s: 67108864  # sent to a node that was away for too long
+  # peer_queue_bytes: 33554432      # frames waiting to be sent, per peer
+  # snapshot_bytes_per_s: 67108864  # snapshot rate to a replica that has fallen behind the log
   # tail_cache_bytes: 67108864      # newest entries kept in memory for followers and consumers
   # free_space_percent: 5           # with less free space than the smaller of these two ...
-  # free_space_bytes: 1073741824    # ... a node takes no records; 0: it never refuses
-  # queue_cache_bytes: 67108864     # messages of queues, decoded for whoever is given them next
-  # queue_held_bytes: 67108864      # of a partition: what queues need of a log that is trimmed
-  # temporary_queue_bytes: 268435456 # messages of RabbitMQ's clients in queues that do not last, per node
-  # max_topics: 10000               # of the cluster; one more is refused
-  # max_partitions: 20000           # of all topics together
+  # free_space_bytes: 1073741824    # ... a node rejects writes; 0: it never does
+  # queue_cache_bytes: 67108864     # decoded queue messages, cached for their next delivery
+  # queue_held_bytes: 67108864      # per partition: open queue messages kept when the log is trimmed
+  # temporary_queue_bytes: 268435456 # messages in temporary AMQP queues, per node
+  # max_topics: 10000               # in the whole cluster
+  # max_partitions: 20000           # in all topics together
 
-# Describe the API to anybody who asks at the client port, for tools like grpcurl.
+# Serve gRPC reflection to anyone on the client port, for tools like grpcurl.
 # reflection: true
 
-# A topic that a Kafka client asks for is created, unless it says otherwise. false: it has to be there.
+# Create a missing topic when a Kafka client requests it, unless the client opts out.
 # kafka_create_topics: true
 
-# A console for the browser at each http_port. It is on where that port is one of this machine alone.
+# Serve the web console on each http_port. By default, only nodes that listen on loopback do.
 # console: true
 """
 
@@ -167,20 +167,20 @@ def _access(layout: Layout) -> str:
     off = "" if layout.tls else "# "
     word = "# insecure: true" if layout.is_local or layout.tls else "insecure: true"
     return f"""\
-# Encrypted connections, for those who have a certificate. `raftmq certs create` makes them.
+# TLS encryption, with authentication by certificate. `raftmq certs create` makes the certificates.
 {off}tls:
-  # ca: certs/ca.pem                 # authorities whose certificates are accepted
-  # certificate: certs/node-{{id}}.pem # {{id}} is the node's
+  # ca: certs/ca.pem                 # trusted certificate authorities
+  # certificate: certs/node-{{id}}.pem # {{id}} is replaced by the node id
   # key: certs/node-{{id}}.key
-  # access_seed: certs/access.seed   # the same at all nodes: the secrets of access keys follow from it
-  # client_certificates: true        # false: clients need none; see `permissions` for who may then do what
-  # allow_plain_text: false          # true: beside TLS, while a running cluster moves to it
+  # access_seed: certs/access.seed   # the same on all nodes; access key secrets are derived from it
+  # client_certificates: true        # false: clients need no certificate; see `permissions`
+  # allow_plain_text: false          # true: also accept plain text, while a running cluster migrates to TLS
 
-# What users may do. Without this section, whoever can connect may do everything.
+# Access control lists (ACLs). Without this section, any client that can connect may do everything.
 {off}permissions:
   {off}administrators: [admin]          # users, or common names of certificates, that may do everything
 
-# Without certificates, listening on anything but loopback takes this word:
+# Without certificates, this is required to listen on any address other than loopback.
 {word}
 """
 

@@ -78,7 +78,7 @@ def test_the_page_on_deploying_shows_files_that_are_well(tmp_path: Path) -> None
         ("  - {<<: *node, id: 3, host: 192.0.2.3}\n", "", 3, "nodes", "of two both are needed"),
         ("id: 3, host: 192.0.2.3}", "id: 3, host: c}\n  - {<<: *node, id: 4, host: d}", 3, "nodes", "four go on"),
         ("host: 192.0.2.2", "host: 127.0.0.1, bind: '::'", 5, "nodes[1].host", "finds only itself"),
-        ("host: 192.0.2.2", "host: 127.0.0.1", 5, "nodes[1].host", "clients are told to dial 127.0.0.1:9401"),
+        ("host: 192.0.2.2", "host: 127.0.0.1", 5, "nodes[1].host", "clients would connect to 127.0.0.1:9401"),
         ("192.0.2.3", "127.0.0.1, advertised_client_host: b", 6, "nodes[2].host", "the other nodes dial 127.0.0.1"),
         ("host: 192.0.2.3", "host: 192.0.2.3, advertised_client_host: 192.0.2.1", 6, "nodes[2].advertised_client_host",
          "for node 1, too"),

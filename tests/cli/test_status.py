@@ -102,7 +102,7 @@ def test_a_cluster_without_topics_is_healthy() -> None:
     [
         (
             replace(GOOD, cluster=replace(CLUSTER, controller=None)),
-            "unavailable: the controller has no leader: an election is under way",
+            "unavailable: the controller has no leader: an election is in progress",
         ),
         (with_partition(partition(0, leader=None)), "unavailable: 1 partition without a leader: orders/0"),
         (

@@ -70,7 +70,7 @@ class _Key:
     id: str
     """The token's ``kid`` has to be the same. Empty: the key has none, and is tried for every token."""
     key: Any
-    """Of a class of ``cryptography``, as ``algorithms_of`` takes it."""
+    """A public key object of ``cryptography``, as ``algorithms_of`` takes it."""
     algorithms: Sequence[str]
 
 

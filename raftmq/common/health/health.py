@@ -186,7 +186,7 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
             f"{'is' if len(down) == 1 else 'are'} away, and nothing can be changed until enough of them run. "
             "If their disks are lost for good, 'raftmq cluster recover' shows how to go on without them"
         )
-    return "the controller has no leader: an election is under way"
+    return "the controller has no leader: an election is in progress"
 
 
 def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
@@ -250,7 +250,7 @@ def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
             continue
         left = view.certificate_expires - snapshot.taken
         left_ms = left // timedelta(milliseconds=1)
-        when = f"ends in {duration(left_ms)}" if left_ms > 0 else "has ended: nobody can connect anew"
+        when = f"ends in {duration(left_ms)}" if left_ms > 0 else "has ended: new connections fail"
         text = f"the certificate of node {node} {when}. 'raftmq certs renew' makes new ones"
         yield Finding(text, node, is_urgent=left < timedelta(days=1))
 

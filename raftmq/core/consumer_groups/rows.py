@@ -62,7 +62,7 @@ def decode_group(key: bytes, value: bytes) -> ConsumerGroup:
     for owned in row.owners:
         partition = commands.key_from_proto(owned.partition)
         if not {owned.owner, owned.target} - {""} <= group.members.keys():
-            raise ValueError(f"{partition} belongs to a stranger")
+            raise ValueError(f"{partition} belongs to a non-member")
         if owned.owner:
             group.owners[partition] = Ownership(owned.owner, owned.since, owned.revoked)
         if owned.target:

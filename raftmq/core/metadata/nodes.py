@@ -61,7 +61,7 @@ def register_node(image: MetadataImage, event: NodeRegistered) -> list[Event]:
 def was_removed(node: NodeId) -> PreconditionFailed:
     """Return the error for a node that was removed from the cluster."""
     return PreconditionFailed(
-        f"node {node} was removed from the cluster: stop it, or empty its data directory and add it anew",
+        f"node {node} was removed from the cluster: stop it, or empty its data directory and add it again",
         field=REMOVED_FIELD,
     )
 

@@ -170,7 +170,7 @@ def repair_node(image: MetadataImage, node: NodeId, answered: ReplicaId, in_sync
         if len(partition.replicas) == 1:
             raise PreconditionFailed(
                 f"partition {partition.partition} of {topic.name} had its only replica on the disk that is lost: "
-                "restore the old directory, delete the topic, or have it begin anew: 'raftmq cluster recover'",
+                "restore the old directory, delete the topic, or restart it empty: 'raftmq cluster recover'",
                 field="node_id",
             )
         living = {partition.group: [live_node for live_node in in_sync.get(partition.group, ()) if live_node != node]}
@@ -423,7 +423,7 @@ def _refuse_busy(image: MetadataImage, node: NodeId) -> None:
     for running in image.running():
         if running.node == node and running.kind is not OperationKind.MOVE_REPLICA:
             raise PreconditionFailed(
-                f"operation {running.id} ({running.kind.name}) is under way for node {node}", field="node_id"
+                f"operation {running.id} ({running.kind.name}) is in progress for node {node}", field="node_id"
             )
 
 

@@ -183,7 +183,7 @@ def _check_dead_letters(image: MetadataImage, request: SetQueueGroup) -> None:
         raise UnknownTopic(f"there is no topic {name[:249]!r}", field=field)
     elif _comes_back(image, request):
         raise InvalidArgument(
-            "leads back here by the dead letters of its own groups: what fails everywhere would go round for ever",
+            "leads back here by the dead letters of its own groups: what fails everywhere would loop forever",
             field=field,
         )
 

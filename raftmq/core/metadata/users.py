@@ -65,7 +65,7 @@ class ClusterSecretSet:
 
 @frozen
 class SessionEnded:
-    """A user has logged out. Sessions of one user are told apart by their expiry, in seconds since 1970."""
+    """A user has logged out. A session of a user is identified by its expiry, in seconds since 1970."""
 
     name: str
     expires_s: int

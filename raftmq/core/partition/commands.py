@@ -198,7 +198,7 @@ def checked_compact_command(target: CompactCommand) -> CompactCommand:
     """Return `target`, or raise ValueError if its fields contradict each other."""
     offsets = [point.before for point in target.points]
     if not target.index or target.deletions_before > target.before or offsets != sorted({*offsets}):
-        raise ValueError(f"a fold that cannot be: {target}")
+        raise ValueError(f"an invalid compaction target: {target}")
     if offsets and not target.deletions_before < offsets[0] <= offsets[-1] <= target.before:
-        raise ValueError(f"a fold with points that cannot be: {target}")
+        raise ValueError(f"a compaction target with invalid points: {target}")
     return target

@@ -85,9 +85,9 @@ class SegmentRow:
         try:
             row = storage_pb2.BaseRow.FromString(value)
         except DecodeError:
-            raise CorruptSegment("the row of a base cannot be read") from None
+            raise CorruptSegment("the row of a compacted segment cannot be read") from None
         if len(row.digest) != HASH_BYTES or row.deletions_before > row.before:
-            raise CorruptSegment(f"the row of a base contradicts itself: {row}")
+            raise CorruptSegment(f"the row of a compacted segment contradicts itself: {row}")
         before, deletions, start = Offset(row.before), Offset(row.deletions_before), Offset(row.log_start)
         return cls(before, deletions, start, row.records, row.bytes, int.from_bytes(row.digest, "big"))
 
@@ -95,7 +95,7 @@ class SegmentRow:
         """Return the row with these deltas added. Raises CorruptSegment if more is removed than the segment has."""
         records, size = self.records + records, self.size + size
         if records < 0 or size < 0 or (not records and (size or self.digest != -digest % _MODULUS)):
-            raise CorruptSegment(f"a base is to lose what it does not have: {self}")
+            raise CorruptSegment(f"a compacted segment is to lose what it does not have: {self}")
         return replace(self, records=records, size=size, digest=(self.digest + digest) % _MODULUS)
 
 
@@ -113,7 +113,7 @@ def deletion_key(offset: int) -> bytes:
 def key_offset(key: bytes) -> Offset:
     """Return the offset in the key of a record or tombstone row. Raises CorruptSegment."""
     if len(key) != 1 + _OFFSET.size:
-        raise CorruptSegment(f"the row {key.hex()} of a base has no offset")
+        raise CorruptSegment(f"the row {key.hex()} of a compacted segment has no offset")
     return Offset(_OFFSET.unpack_from(key, 1)[0])
 
 
@@ -187,12 +187,12 @@ def decode_kept(value: bytes) -> KeptRecord:
     """Decode a record's row. Raises CorruptSegment if it is damaged or has an unknown format."""
     end = len(value) - _CRC.size
     if end < _HEAD.size or _CRC.unpack_from(value, end)[0] != crc32c(value[:end]):
-        raise CorruptSegment("a record of a base fails its checksum")
+        raise CorruptSegment("a record of a compacted segment fails its checksum")
     form, wall_ms = _HEAD.unpack_from(value)
     if form == _SINGLE_FORMAT:
         return KeptRecord(wall_ms, value[_HEAD.size : end])
     if form != _WHOLE_FORMAT or end < _HEAD.size + _WHOLE.size:
-        raise CorruptSegment(f"a record of a base has format {form}, which is not known here")
+        raise CorruptSegment(f"a record of a compacted segment has format {form}, which is not known here")
     count, length = _WHOLE.unpack_from(value, _HEAD.size)
     begin = _HEAD.size + _WHOLE.size
     return KeptRecord(wall_ms, WholeBatch(count, value[begin : begin + length], value[begin + length : end]))

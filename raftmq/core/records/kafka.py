@@ -4,7 +4,7 @@ A batch goes into the log as it came. Kafka's checksum covers everything from th
 are the entry's payload: so one CRC-32C serves both, and whoever reads the batch back needs only the 21 bytes before.
 
     base offset  length  leader epoch  magic  CRC │ attributes  last offset delta  timestamps  producer  count  records
-    rebuilt from the entry whenever it's read      │ payload: kept as it came, compressed or not
+    rebuilt from the entry when it is read        │ payload: kept as it came, compressed or not
 
 Records of batches that came over gRPC are re-encoded for Kafka's clients, and those of Kafka's batches become a
 ``RecordSet`` for everybody else (`record_set`).

@@ -146,7 +146,7 @@ def test_dead_letters_do_not_go_round() -> None:
     route("orders", "failed")
     route("failed", "hopeless")
     for topic, to in (("hopeless", "orders"), ("failed", "orders")):
-        with pytest.raises(InvalidArgument, match="round for ever") as refused:
+        with pytest.raises(InvalidArgument, match="loop forever") as refused:
             route(topic, to)
         assert refused.value.field == "settings.dead_letter_topic"
     route("orders", "hopeless")
