@@ -1,4 +1,4 @@
-"""Judges the health of a cluster by what its nodes answered. This module does no IO."""
+"""Assesses the health of a cluster from its nodes' responses. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Health:
 
 @frozen
 class Finding:
-    """One of the reasons, and what it is about."""
+    """One health problem, and the node or topic that it concerns."""
 
     text: str
     node: int = 0
@@ -62,7 +62,7 @@ class Finding:
 
 @frozen
 class Snapshot:
-    """What the nodes of a cluster answered at one moment.
+    """The state that a cluster's nodes reported at one moment.
 
     ``cluster``: the state that the answers of all nodes give together. ``replicas``: the replicas of each node, as that
     node describes them; None for a node that did not answer. ``survey``: the answer of each node; None: the nodes were
@@ -85,7 +85,7 @@ class Snapshot:
 
     @property
     def away(self) -> list[int]:
-        """The silent nodes that no other node hears either."""
+        """The nodes that are down: they did not respond, and no other node hears from them."""
         heard = frozenset[int]() if self.survey is None else self.survey.heard
         return sorted(self.silent.keys() - heard)
 
@@ -186,7 +186,7 @@ def _leaderless_controller(snapshot: Snapshot) -> str:
             f"{'is' if len(down) == 1 else 'are'} away, and nothing can be changed until enough of them run. "
             "If their disks are lost for good, 'raftmq cluster recover' shows how to go on without them"
         )
-    return "the controller has no leader: an election is under way"
+    return "the controller has no leader: an election is in progress"
 
 
 def _lesser(snapshot: Snapshot) -> Iterator[Finding]:
@@ -250,7 +250,7 @@ def _expiring(snapshot: Snapshot) -> Iterator[Finding]:
             continue
         left = view.certificate_expires - snapshot.taken
         left_ms = left // timedelta(milliseconds=1)
-        when = f"ends in {duration(left_ms)}" if left_ms > 0 else "has ended: nobody can connect anew"
+        when = f"ends in {duration(left_ms)}" if left_ms > 0 else "has ended: new connections fail"
         text = f"the certificate of node {node} {when}. 'raftmq certs renew' makes new ones"
         yield Finding(text, node, is_urgent=left < timedelta(days=1))
 
@@ -314,7 +314,7 @@ def openness(snapshot: Snapshot) -> list[str]:
     which = "" if len(lax) == len(cluster.nodes) else f" at {name_nodes(lax)}"
     line = f"no permissions{which}: whoever has a certificate may read and change everything"
     if len(lax) < len(views):
-        return [line]  # a move is under way: ``encryption.progress`` says what is next
+        return [line]  # a migration is in progress: ``encryption.progress`` gives the next step
     if not (todo := "; ".join(before_permissions(views))):
         return [f"{line}. With 'permissions', no client seen of late would be refused"]
     return [with_commands(f"{line}. Before you add 'permissions': {todo}", commands(missing_rules(views)))]

@@ -1,4 +1,4 @@
-"""How each op changes a group: decided when its entry is applied, by every replica alike."""
+"""The effect of each op on a queue group. Every replica computes the same one when it applies the op's entry."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from raftmq.core.partition.queues.settings import TIMED_RULES, AtEnd
 LEASE_EXPIRED = "LEASE_EXPIRED"
 """Why a record is parked whose last lease ran out."""
 TOO_MANY_FAILURES = "TOO_MANY_FAILURES"
-"""The same, where a worker gave no reason."""
+"""The reason for parking a record that failed too often, if the worker gave none."""
 TOO_MANY_DELIVERIES = "TOO_MANY_DELIVERIES"
 """Why a record is parked that came back after its last delivery."""
 UNWORKED = frozenset({QueueCounter.EXPIRED.name, QueueCounter.OVERFLOWED.name})
-"""Why records are parked that no worker gave up on."""
+"""The reasons for parking a record that do not come from a worker's failure."""
 SWEPT_MAX, SWEPT_TO_PARK_MAX = 20_000, 2_000
 """Known records that one sweep closes, or parks. Never change them: all replicas must stop at the same record."""
 _EMPTY = commands.Granted(LeaseId(0), 0, (), {})
@@ -114,8 +114,10 @@ def _take_runs(group: QueueGroup, count: int, run_max: int, now: Now) -> array[i
 
 
 def _take(group: QueueGroup, count: int, before: int = 0) -> array[int]:
-    """The next `count` records, which are ready. Whose turn it is follows from the number of deliveries so far, with so
-    many `before` these in the same grant."""
+    """Take the next `count` ready records.
+
+    Priority turns follow from the number of deliveries so far, plus the `before` records already in the same grant.
+    """
     dispatch, records, turns = group.dispatch, group.records, group.settings.priority_turns
     if not turns or not dispatch.has_lanes:
         return dispatch.take(count)
@@ -177,14 +179,14 @@ def _ack_late(group: QueueGroup, op: commands.Settle, offset: int, key: bytes, n
 
 
 def _overtakes(group: QueueGroup, offset: int) -> bool:
-    """An earlier record of its key is open. That one would be worked on after this one, and this one never again."""
+    """Return whether an earlier record of the same key is open. A late ack would then break the order of the key."""
     key = group.records.keys[offset] if group.is_ordered and group.settings.rules >= TIMED_RULES else 0
     head = group.keys.head(key) if key else None
     return head is not None and head < offset
 
 
 def _acked(group: QueueGroup, offset: int, key: bytes, now: Now) -> Status:
-    """A record was closed by an acknowledgement."""
+    """Finish an acknowledgement: reset the circuit breaker and remember the processed key."""
     group.breaker.succeeded()
     if key and not group.processed.remember(key, group.settings.processed_keys_max, offset, now.wall_ms):
         return Status.ALREADY_PROCESSED
@@ -369,7 +371,7 @@ def redrive(group: QueueGroup, op: commands.Redrive, now: Now) -> commands.Redri
             records.set(records.redrives, offset, records.redrives[offset] + 1)
             records.set(records.failures, offset, 0)
             records.set(records.due, offset, 0)
-            records.set(records.expires, offset, 0)  # who redrives it wants it delivered, however late that is
+            records.set(records.expires, offset, 0)  # a redriven record must be delivered, however late
             group.counters[QueueCounter.REDRIVEN] += 1
             group.admit(offset, now)
     return commands.Redriven(tuple(driven), tuple(not_parked), tuple(looping))
