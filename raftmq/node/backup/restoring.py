@@ -21,6 +21,7 @@ from raftmq.common.frozen import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, Generation, GroupId, NodeId, ReplicaId
 from raftmq.config import ClusterConfig
 from raftmq.core.metadata import events
+from raftmq.core.metadata.machine import MetadataMachine
 from raftmq.core.raft.types import EntryKind, HardState, Membership
 from raftmq.core.records.entry import LogEntry
 from raftmq.core.records.membership import encode_membership
@@ -176,6 +177,7 @@ def fill(
             writer.write([PutEntries(snapshot.generation, entries)])
             end = entries[-1]
         machine = snapshot.machine if partition.tail is None else read_machine(backup.directory, partition)
+        assert not isinstance(machine, MetadataMachine)
         log = LogAppender(end)
         configured = log.add(EntryKind.MEMBERSHIP, MEMBERSHIP_VERSION, encode_membership(members))
         adapt(log, machine, ends, plan.transactions, partition.key)

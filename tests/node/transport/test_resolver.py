@@ -19,9 +19,9 @@ from raftmq.node.transport import resolver
 from raftmq.node.transport.calls import accepts_connections
 from raftmq.node.transport.probe import ProbeResult, probe
 from raftmq.node.transport.resolver import Resolver
+from tests.support.transport.shared_port import _nodes
 
 from .nodes import CLUSTER, TIMEOUT_S, Node
-from .test_shared_port import _nodes
 
 NAME = "node-2.test"
 TWO = NodeId(2)

@@ -13,9 +13,9 @@ from raftmq.node.transport.wire import headers, serving
 from raftmq.node.transport.wire.asking import OutboundCall
 from raftmq.node.transport.wire.call import CREDIT_BYTES
 from raftmq.node.transport.wire.serving import InboundConnection
+from tests.support.transport.wire import GREETING, Wire, dialled, echoing, framed, opening
 
 from .nodes import Node, hello
-from .test_wire import GREETING, Wire, dialled, echoing, framed, opening
 
 ACK = frames.DataFrame(1, framed(b"")).serialize()
 LARGE_FRAME = frames.DataFrame(1, framed(bytes(900_000))).serialize()
