@@ -1,7 +1,15 @@
-"""A node without the outside world: replicas, controller and calls, wired together.
+"""Wires the parts of a node together, without any real network, disk or clock.
 
-``server`` puts gRPC, RocksDB and a process around a `NodeCore`; ``sim`` puts virtual time, a scripted network and a
-disk in memory around the very same class.
+``server.main`` runs a `NodeCore` with gRPC, RocksDB and a process. The simulator runs the same class with virtual time,
+a scripted network and a disk in memory.
+
+``NodeCore.__init__`` builds the parts from the bottom up: replicas, controller, coordinators, broker services. Each
+part gets its dependencies through its constructor. Where a part needs one that is built after it, it gets a function
+that looks the later part up when called. Two tables follow: the parts that handle peer methods, and the parts that run
+a background task. To add a part, build it and add it to these tables.
+
+Three things register with a part that already exists: the services with the dispatcher, `DeadLetters` with the local
+queues, and the AMQP front end, which only some clusters load, with `DeadLetters` and the metadata view.
 """
 
 from __future__ import annotations
@@ -16,7 +24,8 @@ from typing import Protocol
 
 import structlog
 
-from raftmq.common.auth.audit import client_address
+from raftmq.common.auth.audit import AuditLog, client_address
+from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.callers import NODE, Caller, CallerKind
 from raftmq.common.auth.keys import Seeds
 from raftmq.common.auth.permissions import Permissions
@@ -44,31 +53,34 @@ from raftmq.core.raft.config import RaftConfig
 from raftmq.core.raft.types import Membership
 from raftmq.errors import NotReady, RaftmqError
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.broker import CallDispatcher, Forwarder, RoutingCounts, ServerFacts, Surroundings, assemble
-from raftmq.node.broker.cluster_service import restraints
+from raftmq.node.broker import CallDispatcher, Forwarder, RoutingCounts, ServerFacts, register_services
+from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityStatus, restraints
 from raftmq.node.broker.group_admin import LagWatch
-from raftmq.node.broker.monitoring.activity import Activity
+from raftmq.node.broker.monitoring.activity import Activity, Usage
 from raftmq.node.broker.queues.dead_letters import DeadLetters
 from raftmq.node.broker.security.acl_dry_run import AclDryRun
+from raftmq.node.broker.security.admission import Admission
 from raftmq.node.broker.security.authorizer import Authorizer
+from raftmq.node.broker.transactions import TransactionClient
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.controller.control_loop import ControlLoop, registration
 from raftmq.node.controller.controller import Controller
-from raftmq.node.controller.disk_epochs import WITNESS_EPOCH, DiskEpochs
+from raftmq.node.controller.disk_epochs import DiskEpochs
 from raftmq.node.controller.formation import Formation
-from raftmq.node.controller.measuring import MEASURE_NODE, LoadMeter
+from raftmq.node.controller.measuring import LoadMeter
 from raftmq.node.controller.operation_driver import Operations, VoterRestorer
 from raftmq.node.controller.peers import PeerAddresses, PeerDiscovery
 from raftmq.node.controller.quorum_watch import QuorumWatch
-from raftmq.node.controller.raft_group_admin import GROUP_METHODS, RaftGroupAdmin
+from raftmq.node.controller.raft_group_admin import RaftGroupAdmin
 from raftmq.node.controller.reconciler import Reconciler
-from raftmq.node.controller.recovery import RECOVERY_METHODS, Recovery
-from raftmq.node.controller.unused import UNUSED_FOR, UnusedTopics
+from raftmq.node.controller.recovery import Recovery
+from raftmq.node.controller.unused import UnusedTopics
 from raftmq.node.coordinator.coordinator import Coordinator
-from raftmq.node.coordinator.positions import READ_POSITIONS, GroupPositions
-from raftmq.node.coordinator.transaction_ends import END_TRANSACTIONS, TransactionEnds
+from raftmq.node.coordinator.positions import GroupPositions
+from raftmq.node.coordinator.transaction_ends import TransactionEnds
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.interfaces import Channel, Clock, Frame, LeaderNotice, PeerInfo, SnapshotPart, Store, Transport
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.compaction.cleaner import LogCleaner
 from raftmq.node.replica.compaction.policy import Expiry
 from raftmq.node.replica.liveness.leadership import ReplicaEvents
@@ -126,27 +138,42 @@ async def _accepts_nothing(_host: str, _port: int) -> bool:
 
 
 @frozen
-class ProcessFacts:
-    """What only the process around the parts of a node knows. The server sets it."""
+class ProcessProbes:
+    """Functions that report what only the surrounding process knows. The defaults suit the simulator."""
 
     unready: Callable[[], Sequence[str]] = tuple
-    """Returns why this node does not serve clients well."""
+    """Returns the readiness checks that fail, one line each."""
     slow_sync_ms: Callable[[], int] = lambda: 0
-    """Returns how long a sync takes, while the disk is slow; 0: it keeps up."""
+    """Returns how long a sync takes while the disk is slow, and 0 otherwise."""
+    usage: Callable[[], Usage] = Usage
+    """Returns the CPU time, memory and disk space in use."""
     accepts: Callable[[str, int], Awaitable[bool]] = _accepts_nothing
-    """Returns whether anything accepts connections at an address."""
+    """Returns whether any process accepts connections at a host and port."""
+    plain_text_clients: Callable[[], Sequence[str]] = tuple
+    """Returns the hosts that recently connected without TLS."""
+
+
+NO_PROBES = ProcessProbes()
+
+
+class BackgroundTask(Protocol):
+    """A part that works in the background for as long as the node runs."""
+
+    async def run(self) -> None:
+        """Run until cancelled. An exception stops the node."""
 
 
 class NodeCore(ReplicaEvents):
-    """The parts of a node. Also the ``interfaces.Receiver`` of everything that arrives from other nodes.
+    """Owns all parts of a node, and receives everything that arrives from other nodes (``interfaces.Receiver``).
 
-    ``start`` must be called once, before anything else; ``upkeep`` then runs for as long as the node does.
+    Call ``start`` once, before anything else, and then run ``upkeep`` for as long as the node runs.
     """
 
     def __init__(
         self,
         config: NodeConfig,
         formation: Formation,
+        *,
         store: Store,
         links: Links,
         reader: LogReader,
@@ -155,128 +182,224 @@ class NodeCore(ReplicaEvents):
         rng: Random,
         entropy: Callable[[int], bytes] = secrets.token_bytes,
         security: Security = PLAIN_TEXT,
-        plain_text_clients: Callable[[], Sequence[str]] = tuple,
+        probes: ProcessProbes = NO_PROBES,
+        audit: AuditLog | None = None,
     ) -> None:
+        cluster, limits, timeouts = config.cluster, config.cluster.limits, config.cluster.timeouts
         self.me = ReplicaId(config.node_id, store.identity.store_id)
-        self.elections, self.process = ElectionStats(), ProcessFacts()
+        self.elections = ElectionStats()
         self._config = config
         self._formation = formation
         self._links = links
+        self._probes = probes
         self._image = MetadataImage()
-        self._image_due = self._started = False
-        self._boots, self._peers = dict[NodeId, BootCount](), PeerAddresses(config)
-        knobs = settings(config, formation.restored_ms)
-        self.replicas = ReplicaManager(self.me, knobs, store, links, clock, rng, wake, self)
-        self.replicas.heartbeats.kafka_address = config.kafka_address(config.node_id)
-        cluster, limits, timeouts = config.cluster, config.cluster.limits, config.cluster.timeouts
-        self.snapshots = SnapshotSender(self.replicas, reader, limits.snapshot_bytes_per_s)
-        self.cleaner, self._expiry = LogCleaner(self.replicas, reader), Expiry(self.replicas, reader, clock)
-        self.received = SnapshotReceiver(self.replicas, links.fetch_snapshot)
+        self._image_due = False
+        self._started = False
+        self._boots: dict[NodeId, BootCount] = {}
+        self._peers = PeerAddresses(config)
+        forwarder = Forwarder(self._forward)
+        forward = self.forward = forwarder.own
+
+        # Replicas: the Raft groups on this disk, and the partitions and queues in them.
+        replica_settings = settings(config, formation.restored_ms)
+        replicas = self.replicas = ReplicaManager(self.me, replica_settings, store, links, clock, rng, wake, self)
+        replicas.heartbeats.kafka_address = config.kafka_address(config.node_id)
+        self.snapshots = SnapshotSender(replicas, reader, limits.snapshot_bytes_per_s)
+        self.cleaner = LogCleaner(replicas, reader)
+        self._expiry = Expiry(replicas, reader, clock)
+        self.received = SnapshotReceiver(replicas, links.fetch_snapshot)
         local_partitions = self.local_partitions = LocalPartitions(
-            self.replicas, reader, clock, limits.produce_memory_bytes, limits.memory_bytes, self.partition_of,
+            replicas,
+            reader,
+            clock,
+            limits.produce_memory_bytes,
+            limits.memory_bytes,
+            self.partition_of,
             self._name_of_queue,
-        )  # fmt: skip
-        self.queues = LocalQueues(
-            self.local_partitions, clock, entropy, self._settings_context, limits.queue_cache_bytes
         )
+        self.queues = LocalQueues(local_partitions, clock, entropy, self._settings_context, limits.queue_cache_bytes)
         self._queue_maintenance = QueueMaintenance(
-            self.queues, self.replicas, self._queue_groups, self._partitions_with_queues, limits.queue_held_bytes
+            self.queues, replicas, self._queue_groups, self._partitions_with_queues, limits.queue_held_bytes
         )
-        forward = self.forward = Forwarder(self._forward).own
-        self.controller = Controller(cluster, formation.cluster_id, self.local_partitions, forward)
-        self._reconciler = Reconciler(self.replicas, self.controller.is_current)
-        me = registration(config, self.me, store.identity.boot_count)
+
+        # Controller: the cluster's metadata, its nodes, and the operations that move replicas.
+        controller = self.controller = Controller(cluster, formation.cluster_id, local_partitions, forward)
+        self._reconciler = Reconciler(replicas, controller.is_current)
         self._control_loop = ControlLoop(
-            self.controller, self.local_partitions, me, forward, clock, timeouts.session_timeout_ms
+            controller,
+            local_partitions,
+            me=registration(config, self.me, store.identity.boot_count),
+            forward=forward,
+            clock=clock,
+            session_timeout_ms=timeouts.session_timeout_ms,
         )
-        self.epochs = DiskEpochs(self.me, store, self.replicas.write_node, forward, self.replicas.on_frame, entropy)
-        self._discovery = self._get_acquainted()
-        self._groups = RaftGroupAdmin(self.local_partitions, forward, clock)
-        self._measuring = LoadMeter(
-            self.local_partitions, forward, clock, lambda: self.activity.usage().disk_free_bytes
+        self.epochs = DiskEpochs(
+            self.me, store, write=replicas.write_node, forward=forward, deliver=replicas.on_frame, entropy=entropy
+        )
+        self._discovery = PeerDiscovery(
+            formation.cluster_id,
+            request=formation.question(cluster.cluster, self.me, config.peer_address.host, config.peer_address.port),
+            identify=links.identify,
+            peers=self._peers,
+            unreached=self._unreached,
+            has_controller=lambda: controller.controller() is not None,
+            heard=lambda: self._adopt(self._image),
+        )
+        group_admin = RaftGroupAdmin(local_partitions, forward, clock)
+        load_meter = LoadMeter(
+            local_partitions, forward, clock, free_bytes=lambda: self.activity.usage().disk_free_bytes
         )
         self.operations = Operations(
-            self.controller,
-            self.local_partitions,
-            self._groups,
-            self._control_loop.metadata_group,
-            links.identify,
-            clock,
-            self._measuring,
-            limits.snapshot_bytes_per_s,
+            controller,
+            local_partitions,
+            groups=group_admin,
+            metadata_group=self._control_loop.metadata_group,
+            identify=links.identify,
+            clock=clock,
+            measuring=load_meter,
+            snapshot_bytes_per_s=limits.snapshot_bytes_per_s,
         )
         self.recovery = Recovery(
-            self.controller, self.local_partitions, forward, links.identify, lambda: self._peers.dialled, clock,
-            timeouts.election_timeout_ms,
-        )  # fmt: skip
-        self._refilling = VoterRestorer(self.controller, self.local_partitions, self._groups)
-        self.routed = RoutingCounts()
-        self.coordinator = Coordinator(
-            self.local_partitions,
-            lambda: self.controller.image,
-            self.controller.is_current,
-            clock,
-            timeouts.offsets_retention_ms,
+            controller,
+            local_partitions,
+            forward=forward,
+            identify=links.identify,
+            addresses=lambda: self._peers.dialled,
+            clock=clock,
+            heard_within_ms=timeouts.election_timeout_ms,
         )
-        self._positions = GroupPositions(self.coordinator, self.local_partitions, forward, self.controller, clock)
-        self._ends = TransactionEnds(self.local_partitions, self.coordinator, forward, self.controller)
-        self.transactions = TransactionCoordinator(self.local_partitions, self._ends, self._new_producer_id, clock)
-        self.view = MetadataView(self.local_partitions, self.controller, self.queues)
-        self.activity = Activity(
-            local_partitions, self.controller, self.coordinator, clock, local_partitions.traffic, lambda: self.lag.known
-        )
-        copies = LogCopies(self.replicas, reader, limits.snapshot_bytes_per_s)
-        self.dispatcher = self._services(store, copies, rng, clock, security, plain_text_clients)
-        self._unused = UnusedTopics(self.controller, self.local_partitions, forward, self.dispatcher.readers)
-        self.dead_letters = DeadLetters(self.view, self.dispatcher)
-        self.lag: LagWatch = LagWatch(self.coordinator, self.dispatcher, lambda: self.controller.image, clock)
+        voter_restorer = VoterRestorer(controller, local_partitions, group_admin)
+        quorum_watch = QuorumWatch(replicas, self.partition_of)
 
-    def _services(
-        self,
-        store: Store,
-        copies: LogCopies,
-        rng: Random,
-        clock: Clock,
-        security: Security,
-        plain_text_clients: Callable[[], Sequence[str]],
-    ) -> CallDispatcher:
-        cluster, limits = self._config.cluster, self._config.cluster.limits
-        facts = ServerFacts(
-            store.identity.boot_count, limits.max_message_bytes, limits.max_batch_bytes,
-            cluster.timeouts.produce_timeout_ms, lambda: self.process.unready(),
-        )  # fmt: skip
-        around = Surroundings(
-            lambda: self._peers.dialled,
-            self._links.is_connected,
-            cluster.timeouts.session_timeout_ms,
-            lambda: self.process.unready(),
-            lambda: restraints(
-                self.local_partitions.backpressure, self.dispatcher.quotas, self.controller.image, clock.tick()
-            ),
-            slow_sync_ms=lambda: self.process.slow_sync_ms(),
-            accepts=self._accepts,
-            is_open=not cluster.is_closed,
-            enforces_permissions=cluster.permissions is not None,
-            acl_dry_run=self._acl_dry_run(),
-            security=security,
-            plain_text_clients=plain_text_clients,
-            tokens=_tokens(self._config),
-            seeds=Seeds(None if cluster.tls is None else cluster.tls.seed_file),
+        # Coordinators of consumer groups and of transactions.
+        coordinator = self.coordinator = Coordinator(
+            local_partitions,
+            image=lambda: controller.image,
+            is_current=controller.is_current,
+            clock=clock,
+            offsets_retention_ms=timeouts.offsets_retention_ms,
         )
-        return assemble(
-            self.view, self.operations, store, Forwarder(self._forward), facts, rng, self.coordinator, clock, copies,
-            self.recovery, self.transactions, self.routed, around, self._authorizer(), self.activity,
-        )  # fmt: skip
+        self._positions = GroupPositions(coordinator, local_partitions, forward, controller, clock)
+        self._ends = TransactionEnds(local_partitions, coordinator, forward, controller)
+        self.transactions = TransactionCoordinator(local_partitions, self._ends, self._new_producer_id, clock)
+
+        # Broker: the dispatcher of client calls, the services behind it, and the parts that make such calls.
+        acl_dry_run = self._acl_dry_run()
+        dispatcher = self.dispatcher = CallDispatcher(
+            local_partitions,
+            controller,
+            forwarder,
+            rng,
+            admission=Admission(self._authorizer(audit), is_closed=cluster.is_closed, acl_dry_run=acl_dry_run),
+            authenticator=self._authenticator(audit),
+        )
+        transaction_client = TransactionClient(local_partitions, controller, dispatcher)
+        self.view = MetadataView(local_partitions, controller, self.queues, transaction_client)
+        self.routed = RoutingCounts()
+        self.lag = LagWatch(coordinator, dispatcher, lambda: controller.image, clock)
+        self.activity: Activity = Activity(
+            local_partitions,
+            controller,
+            coordinator,
+            clock,
+            traffic=local_partitions.traffic,
+            lags=lambda: self.lag.known,
+            measure=probes.usage,
+        )
+        register_services(
+            dispatcher,
+            self.view,
+            store=store,
+            copies=LogCopies(replicas, reader, limits.snapshot_bytes_per_s),
+            operations=self.operations,
+            recovery=self.recovery,
+            coordinator=coordinator,
+            transactions=self.transactions,
+            activity=self.activity,
+            routed=self.routed,
+            nodes=OtherNodes(
+                config.node_id,
+                known=lambda: self._peers.dialled,
+                is_connected=links.is_connected,
+                accepts=self._accepts,
+                heard_within_ms=timeouts.session_timeout_ms,
+            ),
+            facts=ServerFacts(
+                boot_count=store.identity.boot_count,
+                max_message_bytes=limits.max_message_bytes,
+                max_batch_bytes=limits.max_batch_bytes,
+                produce_timeout_ms=timeouts.produce_timeout_ms,
+                unready=probes.unready,
+            ),
+            health=NodeHealth(
+                unready=probes.unready,
+                restraints=lambda: restraints(
+                    local_partitions.backpressure, dispatcher.quotas, controller.image, clock.tick()
+                ),
+                slow_sync_ms=probes.slow_sync_ms,
+            ),
+            security=SecurityStatus(
+                is_open=not cluster.is_closed,
+                enforces_permissions=cluster.permissions is not None,
+                acl_dry_run=acl_dry_run,
+                tls=security,
+                plain_text_clients=probes.plain_text_clients,
+            ),
+            clock=clock,
+            rng=rng,
+        )
+        self._unused = UnusedTopics(controller, local_partitions, forward, dispatcher.readers)
+        self.dead_letters = DeadLetters(self.view, dispatcher)
+
+        self.peer_methods = PeerMethods.joined(
+            controller.peer_methods,
+            self.epochs.peer_methods,
+            group_admin.peer_methods,
+            load_meter.peer_methods,
+            self.recovery.peer_methods,
+            self._unused.peer_methods,
+            self._positions.peer_methods,
+            self._ends.peer_methods,
+        )
+        # The tasks start in this order. Changing it changes the trace of every simulator seed.
+        self._background_tasks: tuple[BackgroundTask, ...] = (
+            self.epochs,
+            self._control_loop,
+            self._discovery,
+            self.operations,
+            voter_restorer,
+            self._unused,
+            coordinator,
+            self._positions,
+            self.transactions,
+            self.lag,
+            self._queue_maintenance,
+            self.cleaner,
+            self._expiry,
+            quorum_watch,
+            self.dead_letters,
+        )
 
     async def _new_producer_id(self) -> ProducerId:
         return ProducerId(await self.controller.producer_ids.allocate(1, NEW_ID_WITHIN_MS))
 
-    def _authorizer(self) -> Authorizer | None:
+    def _authenticator(self, audit: AuditLog | None) -> Authenticator:
+        tls = self._config.cluster.tls
+        return Authenticator(
+            lambda: self.controller.image.users,
+            self._formation.cluster_id,
+            tokens=_tokens(self._config),
+            seeds=Seeds(None if tls is None else tls.seed_file),
+            note_failure=None if audit is None else audit.login_failed,
+        )
+
+    def _authorizer(self, audit: AuditLog | None) -> Authorizer | None:
         section = self._config.cluster.permissions
         if section is None:
             return None
         owners = ProducerOwners(lambda: self.controller.image.users.secret, self.controller.ensure_secret)
-        return Authorizer(Permissions(section.administrators, self._rules), owners, lambda: self.controller.image)
+        permissions = Permissions(section.administrators, self._rules)
+        return Authorizer(permissions, owners, lambda: self.controller.image, audit=audit)
 
     def _acl_dry_run(self) -> AclDryRun | None:
         cluster = self._config.cluster
@@ -293,7 +416,7 @@ class NodeCore(ReplicaEvents):
 
     async def _accepts(self, node: NodeId) -> bool:
         address = self._peers.dialled.get(node)
-        return address is not None and await self.process.accepts(*address)
+        return address is not None and await self._probes.accepts(*address)
 
     def kafka_address(self, node: NodeId) -> tuple[str, int] | None:
         """Where Kafka's clients reach `node`: as it says with its heartbeats, else as this node's file says, for nodes
@@ -326,24 +449,8 @@ class NodeCore(ReplicaEvents):
             self.replicas.create(CONTROLLER_GROUP, first, eager=self.me == min(voters))
 
     async def upkeep(self) -> None:
-        """Register, fence, balance, drive operations, look after consumer groups and queues; until cancelled."""
-        await asyncio.gather(
-            self.epochs.run(),
-            self._control_loop.run(),
-            self._discovery.run(),
-            self.operations.run(),
-            self._refilling.run(),
-            self._unused.run(),
-            self.coordinator.run(),
-            self._positions.run(),
-            self.transactions.run(),
-            self.lag.run(),
-            self._queue_maintenance.run(),
-            self.cleaner.run(),
-            self._expiry.run(),
-            QuorumWatch(self.replicas, self.partition_of).run(),
-            self.dead_letters.run(),
-        )
+        """Run all background tasks until cancelled, or until one of them fails."""
+        await asyncio.gather(*(task.run() for task in self._background_tasks))
 
     # -- what other nodes send ---------------------------------------------------------------------------------------
 
@@ -389,22 +496,8 @@ class NodeCore(ReplicaEvents):
             caller = Caller.let_in(call.caller.user) if call.HasField("caller") else NODE
             remaining_ms = call.remaining_ms or None
             response = await self.dispatcher.serve(call.method, call.request, remaining_ms, caller, forwarded=True)
-        elif call.method in GROUP_METHODS:
-            response = await self._groups.handle(call.method, call.request, call.remaining_ms)
-        elif call.method in RECOVERY_METHODS:
-            response = await self.recovery.handle(call.method, call.request, call.remaining_ms)
-        elif call.method == WITNESS_EPOCH:
-            response = await self.epochs.handle(call.request)
-        elif call.method == MEASURE_NODE:
-            response = self._measuring.handle()
-        elif call.method == UNUSED_FOR:
-            response = self._unused.handle(call.request)
-        elif call.method == READ_POSITIONS:
-            response = await self._positions.handle(call.request, call.remaining_ms)
-        elif call.method == END_TRANSACTIONS:
-            response = await self._ends.handle(call.request, call.remaining_ms)
         else:
-            response = await self.controller.handle(call.method, call.request, call.remaining_ms)
+            response = await self.peer_methods.call(call.method, call.request, call.remaining_ms)
         return peer_pb2.ForwardResponse(response=response)
 
     async def _forward(self, node: NodeId, method: str, request: bytes, remaining_ms: int, caller: Caller) -> bytes:
@@ -521,18 +614,6 @@ class NodeCore(ReplicaEvents):
         unknown = {node: at for node, at in self._discovery.addresses.items() if node not in nodes}
         self._links.set_peers(nodes | unknown)
         self.replicas.set_nodes(sorted({*nodes, *unknown, self.me.node}))
-
-    def _get_acquainted(self) -> PeerDiscovery:
-        here = self._config.peer_address
-        return PeerDiscovery(
-            self._formation.cluster_id,
-            self._formation.question(self._config.cluster.cluster, self.me, here.host, here.port),
-            self._links.identify,
-            self._peers,
-            self._unreached,
-            lambda: self.controller.controller() is not None,
-            lambda: self._adopt(self._image),
-        )
 
     def _unreached(self) -> list[NodeId]:
         return [node for node in self._peers.dialled if not self._links.is_connected(node)]

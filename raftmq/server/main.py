@@ -35,7 +35,7 @@ from raftmq.config import ClusterConfig, NodeConfig
 from raftmq.core.metadata import features
 from raftmq.errors import NotReady
 from raftmq.internal.v1 import peer_pb2
-from raftmq.node.assembly import NodeCore, ProcessFacts
+from raftmq.node.assembly import NodeCore, ProcessProbes
 from raftmq.node.broker.dispatch.grpc_server import ClientServer
 from raftmq.node.broker.monitoring.activity import Usage
 from raftmq.node.broker.security.identity import Identification
@@ -287,30 +287,30 @@ class Node:
         )
         self._closers.push_async_callback(transport.close)
         driver = self._driver = self._observed.driver = Driver(store, self._failed)
-        node_core = NodeCore(
+        node_core = self._node_core = NodeCore(
             self._config,
             formation,
-            store,
-            transport,
-            driver,
-            driver.wake,
-            SystemClock(),
-            rng,
+            store=store,
+            links=transport,
+            reader=driver,
+            wake=driver.wake,
+            clock=SystemClock(),
+            rng=rng,
             security=self._security,
-            plain_text_clients=self._plain_text.hosts,
-        )
-        self._node_core = node_core
-        if node_core.dispatcher.authorizer is not None:
-            node_core.dispatcher.authorizer.audit = self._audit(node_core, store)
-        node_core.process = ProcessFacts(
-            unready=self._observed.unready,
-            slow_sync_ms=lambda: int(driver.stats.slow_sync_s(time.monotonic()) * 1000),
-            accepts=accepts_connections,
+            probes=ProcessProbes(
+                unready=self._observed.unready,
+                slow_sync_ms=lambda: int(driver.stats.slow_sync_s(time.monotonic()) * 1000),
+                usage=self._usage,
+                accepts=accepts_connections,
+                plain_text_clients=self._plain_text.hosts,
+            ),
+            audit=None if self._config.cluster.permissions is None else self._open_audit_log(store),
         )
         node_core.start()
         driver.start(node_core.replicas)
         self._observed.node_core = node_core
-        self._sample_activity(node_core)
+        sampling = asyncio.create_task(node_core.activity.run(), name="activity")
+        self._closers.callback(sampling.cancel)
         self._closers.push_async_callback(driver.stop)
         space = self._observed.space = self._watch_space(store, node_core, driver)
         self._closers.push_async_callback(space.stop)
@@ -324,26 +324,21 @@ class Node:
         idle.start()
         return node_core
 
-    def _sample_activity(self, node_core: NodeCore) -> None:
-        def measure() -> Usage:
-            space = None if self._observed.space is None else self._observed.space.space
-            return Usage(
-                time.process_time(),
-                resident_bytes(),
-                0 if space is None else space.capacity,
-                0 if space is None else space.free,
-            )
-
-        node_core.activity.measure = measure
-        sampling = asyncio.create_task(node_core.activity.run(), name="activity")
-        self._closers.callback(sampling.cancel)
-
-    def _audit(self, node_core: NodeCore, store: RocksStore) -> AuditLog:
-        log = AuditLog(
-            store.directory, self._config.node_id, lambda: node_core.controller.image.cluster_version >= features.USERS
+    def _usage(self) -> Usage:
+        space = None if self._observed.space is None else self._observed.space.space
+        return Usage(
+            time.process_time(),
+            resident_bytes(),
+            0 if space is None else space.capacity,
+            0 if space is None else space.free,
         )
+
+    def _open_audit_log(self, store: RocksStore) -> AuditLog:
+        def may_write() -> bool:
+            return self._node_core is not None and self._node_core.controller.image.cluster_version >= features.USERS
+
+        log = AuditLog(store.directory, self._config.node_id, may_write)
         self._closers.push_async_callback(asyncio.to_thread, log.close)
-        node_core.dispatcher.authenticator.note_failure = log.login_failed
         return log
 
     def _watch_space(self, store: RocksStore, node_core: NodeCore, driver: Driver) -> SpaceWatch:

@@ -83,6 +83,8 @@ class Authenticator:
         tokens: TokenVerifier | None = None,
         clock: Callable[[], float] = time.time,
         seeds: Seeds | None = None,
+        *,
+        note_failure: Callable[[str, str], None] | None = None,
     ) -> None:
         """`users`: the newest that the node knows. `clock`: seconds since 1970."""
         self._users = users
@@ -92,9 +94,8 @@ class Authenticator:
         self.seeds = seeds or Seeds()
         self._limits = GuessLimits(time.monotonic)
         self._key_limits = GuessLimits(time.monotonic)
-        self.note_failure: Callable[[str, str], None] = lambda name, address: None
-        """Called with the name for which a wrong password was given, and where it came from, for the audit log. The
-        server sets it."""
+        self.note_failure: Callable[[str, str], None] = note_failure or (lambda _name, _address: None)
+        """Called with the user name and the client's address after each wrong password, for the audit log."""
         self._known: OrderedDict[str, _CachedLogin] = OrderedDict()
         self._wrong: OrderedDict[str, int] = OrderedDict()
         """Passwords that were refused, with the version of their user. The same one again is no guess: a browser or a

@@ -1,21 +1,20 @@
 """The public gRPC services of one node.
 
-    client ──> server (listener) ──> interceptor (errors) ──> calls (route, in time) ──> service (one method)
-                                                                │ one hop                    │
-               other nodes' Peer.Forward <── forwarding <───────┘      LocalPartitions, Controller
+    client ──> ClientServer ──> interceptor (errors) ──> CallDispatcher (routing, deadlines) ──> service method
+                                                               │ one hop                            │
+                         Peer.Forward of another node <── Forwarder                    LocalPartitions, Controller
 
-``assemble`` puts the parts together; see README.md for the life of a call.
+``register_services`` gives a dispatcher its methods. README.md follows a call from start to end.
 """
 
 from __future__ import annotations
 
 from random import Random
 
-from raftmq.common.auth.authentication import Authenticator
 from raftmq.node.broker.access import AccessService
 from raftmq.node.broker.admin import AdminService
 from raftmq.node.broker.broker_service import BrokerService, ServerFacts
-from raftmq.node.broker.cluster_service import ClusterService, OtherNodes, Surroundings
+from raftmq.node.broker.cluster_service import ClusterService, NodeHealth, OtherNodes, SecurityStatus
 from raftmq.node.broker.dispatch.dispatcher import CallDispatcher
 from raftmq.node.broker.dispatch.grpc_server import ClientServer
 from raftmq.node.broker.dispatch.methods import MethodHandler, StreamHandler
@@ -36,9 +35,7 @@ from raftmq.node.broker.queues.receive import ReceiveMethod
 from raftmq.node.broker.queues.settle import SettleMethods
 from raftmq.node.broker.queues.temporary import TemporaryQueueMethod
 from raftmq.node.broker.queues.work import serve_work
-from raftmq.node.broker.security.admission import Admission
-from raftmq.node.broker.security.authorizer import Authorizer
-from raftmq.node.broker.transactions import TransactionClient, TransactionService
+from raftmq.node.broker.transactions import TransactionService
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.controller.operation_driver import Operations
 from raftmq.node.controller.recovery import Recovery
@@ -49,39 +46,36 @@ from raftmq.node.net.interceptor import CallCounts
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 
 
-def assemble(
+def register_services(
+    dispatcher: CallDispatcher,
     view: MetadataView,
-    operations: Operations,
+    *,
     store: Store,
-    forwarder: Forwarder,
-    facts: ServerFacts,
-    rng: Random,
-    coordinator: Coordinator,
-    clock: Clock,
     copies: LogCopies,
+    operations: Operations,
     recovery: Recovery,
+    coordinator: Coordinator,
     transactions: TransactionCoordinator,
-    routed: RoutingCounts | None = None,
-    around: Surroundings | None = None,
-    authorizer: Authorizer | None = None,
-    activity: Activity | None = None,
-) -> CallDispatcher:
-    """All methods of a node: for ``ClientServer``, and for what other nodes hand on."""
-    local_partitions, controller, around = view.local_partitions, view.controller, around or Surroundings()
-    authenticator = Authenticator(
-        lambda: controller.image.users, controller.cluster_id, around.tokens, seeds=around.seeds
-    )
-    admission = Admission(authorizer, is_closed=not around.is_open, acl_dry_run=around.acl_dry_run)
-    dispatcher = CallDispatcher(local_partitions, controller, forwarder, rng, admission, authenticator)
-    view.transactions = TransactionClient(view, dispatcher)
-    publishing = PublishMethod(view, dispatcher, RoutingCounts() if routed is None else routed)
+    activity: Activity,
+    routed: RoutingCounts,
+    nodes: OtherNodes,
+    facts: ServerFacts,
+    health: NodeHealth,
+    security: SecurityStatus,
+    clock: Clock,
+    rng: Random,
+) -> None:
+    """Build all services, and register their methods with `dispatcher`.
+
+    The dispatcher has to exist first, because many services call other methods through it.
+    """
+    authenticator, authorizer = dispatcher.authenticator, dispatcher.authorizer
+    publishing = PublishMethod(view, dispatcher, routed)
     groups, queue_groups = GroupService(view, coordinator), QueueGroupMethods(view)
-    nodes = OtherNodes(controller.node_id, around.others, around.accepts)
-    activity = activity or Activity(local_partitions, controller, coordinator, clock)
     entries: dict[str, MethodHandler | StreamHandler] = {
         **BrokerService(view, facts, clock, dispatcher).entries(),
         **AdminService(view, dispatcher).entries(),
-        **ClusterService(view, store, nodes, around).entries(),
+        **ClusterService(view, store, nodes, health, security).entries(),
         **OperationService(view, operations, recovery).entries(),
         **queue_groups.entries(),
         **SettleMethods(view, queue_groups).entries(),
@@ -97,12 +91,11 @@ def assemble(
         **SearchMethods(view, dispatcher).entries(),
         **DeadLetterMethods(view, dispatcher, queue_groups).entries(),
         **PlanService(view, nodes, dispatcher).entries(),
-        **AccessService(view, authenticator, authorizer, around.security.authorities).entries(),
+        **AccessService(view, authenticator, authorizer, security.tls.authorities).entries(),
         **GroupAdminService(view, dispatcher, groups, coordinator, clock).entries(),
         **TransactionService(view, dispatcher, transactions, authorizer).entries(),
     }
     dispatcher.set_methods(entries)
-    return dispatcher
 
 
 __all__ = [
@@ -112,6 +105,5 @@ __all__ = [
     "Forwarder",
     "RoutingCounts",
     "ServerFacts",
-    "Surroundings",
-    "assemble",
+    "register_services",
 ]

@@ -12,9 +12,7 @@ from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from raftmq.common.auth.keys import Seeds
 from raftmq.common.auth.rules import rule_to_proto
-from raftmq.common.auth.tokens import TokenVerifier
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, Tick
 from raftmq.common.tls.node import PLAIN_TEXT, Security
@@ -41,59 +39,62 @@ async def _is_nowhere(_: NodeId) -> bool:
 
 
 @frozen
-class Surroundings:
-    """What the rest of the node knows. The default: it is alone, and all is well."""
+class NodeHealth:
+    """Probes for what DescribeCluster reports about this node's health. The defaults describe a healthy node."""
 
-    others: Callable[[], Collection[NodeId]] = tuple
-    """The nodes that cluster.yml or the metadata names, but for this one."""
-    is_connected: Callable[[NodeId], bool] = lambda node: False
-    heard_within_ms: int = HEARD_WITHIN_MS
     unready: Callable[[], Sequence[str]] = tuple
-    """Why clients are not served well here, a line each."""
+    """Returns the readiness checks that fail, one line each."""
     restraints: Callable[[], Sequence[cluster_pb2.Restraint]] = tuple
-    """What holds back those who produce to partitions that are led here."""
+    """Returns the throttles on producers to the partitions that this node leads."""
+    slow_sync_ms: Callable[[], int] = lambda: 0
+    """Returns how long a sync takes while the disk is slow, and 0 otherwise."""
+
+
+@frozen
+class SecurityStatus:
+    """What DescribeCluster reports about this node's security. The defaults describe an open node without TLS."""
+
     is_open: bool = True
-    """Clients need neither a user nor a certificate."""
+    """Whether clients may connect without a user or a certificate."""
     enforces_permissions: bool = False
     acl_dry_run: AclDryRun | None = None
-    """What permissions would refuse; None: they are enforced, or callers have no names."""
-    security: Security = PLAIN_TEXT
-    """How this node's ports are secured."""
+    """Records what ACLs would deny. It is None if ACLs are enforced, or if callers have no names."""
+    tls: Security = PLAIN_TEXT
     plain_text_clients: Callable[[], Sequence[str]] = tuple
-    """Hosts that have connected in plain text lately, while this node accepts both."""
-    seeds: Seeds | None = None
-    """Of access keys."""
-    tokens: TokenVerifier | None = None
-    """None: no other system's tokens are accepted."""
-    slow_sync_ms: Callable[[], int] = lambda: 0
-    """How long a sync takes, while the disk is slow; 0: it keeps up."""
-    accepts: Callable[[NodeId], Awaitable[bool]] = _is_nowhere
-    """Whether a process accepts connections where a node is to be."""
+    """Returns the hosts that recently connected without TLS, while this node accepts both kinds of connection."""
 
 
 class OtherNodes:
-    """`known`: the nodes that cluster.yml or the metadata names, but for `me`. `accepts`: whether a process accepts
-    connections where a node is to be."""
+    """The other nodes of the cluster, and whether this node can reach them.
+
+    `known` returns the nodes in cluster.yml or the metadata, except `me`. `accepts` returns whether a process accepts
+    connections at a node's address. A node counts as heard if it has been silent for less than `heard_within_ms`.
+    """
 
     def __init__(
         self,
         me: NodeId,
-        known: Callable[[], Collection[NodeId]],
+        known: Callable[[], Collection[NodeId]] = tuple,
+        *,
+        is_connected: Callable[[NodeId], bool] = lambda _node: False,
         accepts: Callable[[NodeId], Awaitable[bool]] = _is_nowhere,
+        heard_within_ms: int = HEARD_WITHIN_MS,
     ) -> None:
         self._me = me
-        self._known = known
+        self.known = known
+        self.is_connected = is_connected
         self.accepts = accepts
+        self.heard_within_ms = heard_within_ms
 
     def with_me(self) -> list[NodeId]:
-        return sorted({self._me, *self._known()})
+        return sorted({self._me, *self.known()})
 
     def target(self, request: Any) -> AtNode | None:
         """The node that ``request.node_id`` names; None: it names this node, or none. Raises UnknownNode."""
         node = NodeId(request.node_id)
         if node in (0, self._me):
             return None
-        if node not in self._known():
+        if node not in self.known():
             raise UnknownNode(f"there is no node {node}", field="node_id")
         return AtNode(node)
 
@@ -179,11 +180,14 @@ _DISK_LEVELS = {level: cluster_pb2.DiskLevel.Value(f"DISK_LEVEL_{level.name}") f
 
 
 class ClusterService:
-    def __init__(self, view: MetadataView, store: Store, nodes: OtherNodes, around: Surroundings) -> None:
+    def __init__(
+        self, view: MetadataView, store: Store, nodes: OtherNodes, health: NodeHealth, security: SecurityStatus
+    ) -> None:
         self._view = view
         self._store = store
         self._nodes = nodes
-        self._around = around
+        self._health = health
+        self._security = security
 
     def entries(self) -> dict[str, MethodHandler]:
         return {
@@ -222,32 +226,32 @@ class ClusterService:
 
     def _own_view(self) -> cluster_pb2.NodeView:
         """What only this node can know."""
-        around, controller = self._around, self._view.controller
-        acl_dry_run = around.acl_dry_run
-        gone, expires_s = removed_nodes(controller.image), around.security.expires_s()
+        nodes, health, security, controller = self._nodes, self._health, self._security, self._view.controller
+        acl_dry_run = security.acl_dry_run
+        gone, expires_s = removed_nodes(controller.image), security.tls.expires_s()
         return cluster_pb2.NodeView(
             software_version=__version__,
             links=[
                 cluster_pb2.NodeLink(
                     node_id=node,
-                    connected=around.is_connected(node),
-                    heard=controller.node_silence_ms(node) < around.heard_within_ms,
+                    connected=nodes.is_connected(node),
+                    heard=controller.node_silence_ms(node) < nodes.heard_within_ms,
                 )
-                for node in sorted(around.others())
+                for node in sorted(nodes.known())
                 if node not in gone
             ],
             metadata_index=controller.image.version,
-            unready=around.unready(),
-            restraints=around.restraints(),
-            open=around.is_open,
+            unready=health.unready(),
+            restraints=health.restraints(),
+            open=security.is_open,
             certificate_expires=Timestamp(seconds=expires_s) if expires_s else None,
-            accepts_both=around.security.accepts_both,
-            plain_text_clients=around.plain_text_clients(),
-            enforces_permissions=around.enforces_permissions,
+            accepts_both=security.tls.accepts_both,
+            plain_text_clients=security.plain_text_clients(),
+            enforces_permissions=security.enforces_permissions,
             suspect=any(replica.row.suspect for replica in self._view.local_partitions.replicas.groups.values()),
             missing_rules=() if acl_dry_run is None else map(rule_to_proto, acl_dry_run.missing_rules()),
             nameless_clients=() if acl_dry_run is None else acl_dry_run.nameless(),
-            slow_sync_ms=around.slow_sync_ms(),
+            slow_sync_ms=health.slow_sync_ms(),
             time_ms=self._view.local_partitions.wall_ms(),
         )
 

@@ -23,9 +23,11 @@ from raftmq.node.broker.dispatch.fields import check_transaction, duration_ms, m
 from raftmq.node.broker.dispatch.methods import FanOut, MethodHandler, Responders, SubRequest, Target
 from raftmq.node.broker.security.authorizer import Authorizer
 from raftmq.node.broker.view import MetadataView
+from raftmq.node.controller.controller import Controller
 from raftmq.node.coordinator.transactions import TransactionCoordinator
 from raftmq.node.replica.leader.append import Ack, AppendRequest
 from raftmq.node.replica.leader.transactions import NotEnlisted
+from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.v1 import transactions_pb2, types_pb2
 
 LIMIT_MS = 10_000
@@ -258,8 +260,9 @@ class _Turns:
 class TransactionClient:
     """What leaders of partitions and groups ask of the coordinators. One per node."""
 
-    def __init__(self, view: MetadataView, dispatcher: CallDispatcher) -> None:
-        self._view = view
+    def __init__(self, local_partitions: LocalPartitions, controller: Controller, dispatcher: CallDispatcher) -> None:
+        self._local_partitions = local_partitions
+        self._controller = controller
         self._dispatcher = dispatcher
         self._turns: dict[tuple[GroupId, int, int], _Turns] = {}
         """By partition and producer, while the first batch of a transaction waits for its coordinator, or others wait
@@ -275,7 +278,7 @@ class TransactionClient:
         """Return once the coordinator of `transaction` knows that it has these parts. Raises FencedProducer,
         UnknownTransaction, UnknownTopic, and NotReady where the last end takes too long to get everywhere."""
         request = transactions_pb2.EnlistRequest(transaction=transaction, groups=groups)
-        names = self._view.controller.image.topic_names
+        names = self._controller.image.topic_names
         for key in partitions:
             if key.topic_id not in names:
                 raise UnknownTopic("the topic was deleted while the request was waiting", field="topic")
@@ -295,7 +298,7 @@ class TransactionClient:
         producer = group, transaction.producer_id, transaction.producer_epoch
         if producer not in self._turns:
             try:
-                return await self._view.local_partitions.append(group, append, timeout_ms)
+                return await self._local_partitions.append(group, append, timeout_ms)
             except (NotEnlisted, NotReady):  # or the end of the transaction before has yet to come here
                 pass
         async with self._turn(producer) as proposed:
@@ -305,15 +308,15 @@ class TransactionClient:
                 proposed()
 
             try:
-                return await self._view.local_partitions.append(group, append, timeout_ms, in_turn)
+                return await self._local_partitions.append(group, append, timeout_ms, in_turn)
             except (NotEnlisted, NotReady):
                 pass
             until = asyncio.get_running_loop().time() + timeout_ms / 1000
             while asyncio.get_running_loop().time() < until:
-                with self._view.local_partitions.enlisting(group, ProducerId(transaction.producer_id)) as enlistment:
+                with self._local_partitions.enlisting(group, ProducerId(transaction.producer_id)) as enlistment:
                     await self.enlist(transaction, [key], [], timeout_ms)
                     try:
-                        return await self._view.local_partitions.append(
+                        return await self._local_partitions.append(
                             group, replace(append, enlistment=enlistment), timeout_ms, in_turn
                         )
                     except NotEnlisted:

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 from raftmq.common.ids import GroupId, NodeId, Offset, PartitionId, Term
 from raftmq.core.consumer_groups.types import TopicPartition
@@ -15,7 +15,7 @@ from raftmq.core.metadata.image import NodeRecord, PartitionRecord, TopicRecord
 from raftmq.core.partition.message_ids import DEFAULT_WINDOW
 from raftmq.core.records.batch import HASH_SLOTS, partition_for_key
 from raftmq.core.records.state import TopicKind
-from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, UnknownPartition, UnknownTopic
+from raftmq.errors import ClusterTooOld, InvalidArgument, NotReady, Unimplemented, UnknownPartition, UnknownTopic
 from raftmq.node.broker.dispatch.deadlines import CallContext
 from raftmq.node.broker.dispatch.methods import DECISION_LIMIT_MS, MethodHandler, Responders
 from raftmq.node.controller.controller import Controller
@@ -54,6 +54,15 @@ class TransactionParts(Protocol):
     ) -> Ack: ...
 
 
+class _NoTransactions:
+    """Rejects transactional writes, for a view that was built without access to the transaction coordinators."""
+
+    async def enlist(self, *_: object, **__: object) -> NoReturn:
+        raise Unimplemented("transactions are not available here")
+
+    append = enlist
+
+
 NOBODY = NodeId(0), Term(0)
 """The leader in a message, where none is known."""
 
@@ -61,12 +70,17 @@ NOBODY = NodeId(0), Term(0)
 class MetadataView:
     """The cluster's metadata as this node knows it. It may be behind; see ``Controller``."""
 
-    def __init__(self, local_partitions: LocalPartitions, controller: Controller, queues: LocalQueues) -> None:
+    def __init__(
+        self,
+        local_partitions: LocalPartitions,
+        controller: Controller,
+        queues: LocalQueues,
+        transactions: TransactionParts | None = None,
+    ) -> None:
         self.local_partitions = local_partitions
         self.controller = controller
         self.queues = queues
-        self.transactions: TransactionParts
-        """``assemble`` sets it."""
+        self.transactions: TransactionParts = transactions or _NoTransactions()
         self.temporary_queues: Callable[[], Iterable[tuple[str, queue_pb2.TemporaryQueue]]] = tuple
         """Those in this node's memory, each with the topic whose rights it has. The AMQP port sets it."""
 

@@ -10,9 +10,9 @@ import asyncio
 import secrets
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, NodeId, ReplicaId, Term
 from raftmq.common.protobuf import from_message, to_fields
@@ -26,13 +26,11 @@ from raftmq.core.metadata.users import SECRET_BYTES, set_secret
 from raftmq.core.records.state import TopicKind
 from raftmq.errors import (
     DeadlineExceeded,
-    InvalidArgument,
     NotEnoughReplicas,
     NotLeader,
     NotReady,
     Outcome,
     RaftmqError,
-    Unimplemented,
     UnknownTopic,
 )
 from raftmq.internal.v1 import storage_pb2
@@ -44,6 +42,7 @@ from raftmq.node.controller.queue_groups import ENSURE_QUEUE_GROUP, QueueGroups
 from raftmq.node.controller.reconciler import ReplayProgress
 from raftmq.node.controller.truncation import MetadataTruncation
 from raftmq.node.interfaces import Forward
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import no_leader
 from raftmq.node.replica.replica import Replica
@@ -61,8 +60,6 @@ ANSWERED_BY = 0.9
 """The fraction of its caller's time after which ``create_topic`` answers at the latest."""
 ELECTION_ROUNDS = 3
 """The number of election timeouts after which a partition without a leader counts as unavailable."""
-NAME_SHOWN = 100
-"""The most characters of a method's name that an error repeats."""
 
 
 class Controller:
@@ -95,6 +92,16 @@ class Controller:
         self.internal_partitions = INTERNAL_PARTITIONS
         self._decisions = Decisions(local_partitions, self._replayed)
         self._changed = asyncio.Event()
+        self.peer_methods = PeerMethods(
+            {
+                REGISTER_NODE: self._handle_register_node,
+                ALLOCATE_PRODUCER_IDS: self.producer_ids.handle,
+                ENSURE_QUEUE_GROUP: self.queue_groups.handle,
+                IMAGE_VERSION: self._handle_image_version,
+                ENSURE_SECRET: self._handle_ensure_secret,
+                **{name: partial(self._handle_internal_topic, kind) for kind, name in CREATE_INTERNAL_TOPIC.items()},
+            }
+        )
 
     # -- reads -----------------------------------------------------------------------------------------------------
 
@@ -275,33 +282,30 @@ class Controller:
     async def delete_topic(self, name: str, timeout_ms: int) -> None:
         await self.decide(lambda image: topics.delete_topic(image, name), timeout_ms)
 
-    # -- what nodes ask of the leader --------------------------------------------------------------------------------
+    # -- peer methods, which the leader handles ----------------------------------------------------------------------
 
-    async def handle(self, method: str, request: bytes, timeout_ms: int) -> bytes:
-        """Answer a request of another node's controller. Raises RaftmqError."""
-        try:
-            if method == REGISTER_NODE:
-                registration = from_message(NodeRegistered, storage_pb2.NodeRegistered.FromString(request))
-                await self.decide(lambda image: nodes.register_node(image, registration), timeout_ms)
-                return b""
-            if method == ALLOCATE_PRODUCER_IDS:
-                return await self.producer_ids.answer(request, timeout_ms)
-            if method == ENSURE_QUEUE_GROUP:
-                return await self.queue_groups.answer(request, timeout_ms)
-            for kind, creates in CREATE_INTERNAL_TOPIC.items():
-                if method == creates:
-                    await self._create_internal_topic(kind, timeout_ms)
-                    return b""
-            if method == IMAGE_VERSION:
-                self._leading()
-                return self.image.version.to_bytes(8, "big")
-            if method == ENSURE_SECRET:
-                secret = secrets.token_bytes(SECRET_BYTES)
-                await self.decide(lambda image: set_secret(image, secret), timeout_ms)
-                return b""
-            raise Unimplemented(f"{method[:NAME_SHOWN]} is not known here")
-        except DecodeError:
-            raise InvalidArgument(f"the bytes are no request of {method}") from None
+    async def _handle_register_node(self, request: bytes, timeout_ms: int) -> bytes:
+        registration = from_message(NodeRegistered, storage_pb2.NodeRegistered.FromString(request))
+        await self.decide(lambda image: nodes.register_node(image, registration), timeout_ms)
+        return b""
+
+    async def _handle_image_version(self, _request: bytes, _timeout_ms: int) -> bytes:
+        self._leading()
+        return self.image.version.to_bytes(8, "big")
+
+    async def _handle_ensure_secret(self, _request: bytes, timeout_ms: int) -> bytes:
+        secret = secrets.token_bytes(SECRET_BYTES)
+        await self.decide(lambda image: set_secret(image, secret), timeout_ms)
+        return b""
+
+    async def _handle_internal_topic(self, kind: TopicKind, _request: bytes, timeout_ms: int) -> bytes:
+        self._leading()
+        replicas, partitions = self._config.replication_factor, self.internal_partitions
+        self._expect_nodes(replicas)
+        await self.decide(lambda image: create_internal_topic(image, kind, replicas, partitions), timeout_ms)
+        return b""
+
+    # -- requests to the leader --------------------------------------------------------------------------------------
 
     async def ask_leader(self, method: str, request: bytes, timeout_ms: int) -> bytes:
         """Send a request to the controller's leader, on this node or another, and return the answer. Raises NoLeader if
@@ -312,18 +316,12 @@ class Controller:
             voters = () if group is None else group.voters()
             raise no_leader("the controller", (voter.node for voter in voters), self._local_partitions.replicas.silence)
         if leader[0] == self.node_id:
-            return await self.handle(method, request, timeout_ms)
+            return await self.peer_methods.call(method, request, timeout_ms)
         return await self._forward(leader[0], method, request, timeout_ms)
 
     async def register(self, request: NodeRegistered, timeout_ms: int) -> None:
         message = storage_pb2.NodeRegistered(**to_fields(request))
         await self.ask_leader(REGISTER_NODE, message.SerializeToString(), timeout_ms)
-
-    async def _create_internal_topic(self, kind: TopicKind, timeout_ms: int) -> None:
-        self._leading()
-        replicas, partitions = self._config.replication_factor, self.internal_partitions
-        self._expect_nodes(replicas)
-        await self.decide(lambda image: create_internal_topic(image, kind, replicas, partitions), timeout_ms)
 
     async def ensure_groups_topic(self, timeout_ms: int) -> None:
         await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.CONSUMER_GROUPS], b"", timeout_ms)

@@ -52,6 +52,7 @@ from raftmq.errors import InvalidArgument, PreconditionFailed, RaftmqError, Unim
 from raftmq.internal.v1 import peer_pb2, storage_pb2
 from raftmq.node.controller.formation import PAUSE_S, Formation, Identify, ask_all
 from raftmq.node.interfaces import Forward, Frame, PeerInfo, PutNode, StorageError, Store
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.reading import complete_future
 
 _log = structlog.get_logger(__name__)
@@ -160,6 +161,7 @@ class DiskEpochs:
         self.is_lost = False
         """This disk was restored from an older copy: this node drops the frames of all other nodes."""
         self._failed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.peer_methods = PeerMethods({WITNESS_EPOCH: self.handle})
 
     def witnessed(self, disk: StoreId) -> Epoch | None:
         """Return the newest epoch that `disk` has shown to this disk."""
@@ -256,7 +258,7 @@ class DiskEpochs:
 
     # -- the witness -------------------------------------------------------------------------------------------------
 
-    async def handle(self, request: bytes) -> bytes:
+    async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
         """Answer ``WITNESS_EPOCH``. Raises RaftmqError."""
         try:
             message = peer_pb2.WitnessEpochRequest.FromString(request)

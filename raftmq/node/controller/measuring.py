@@ -14,6 +14,7 @@ from raftmq.core.metadata.image import MetadataImage
 from raftmq.errors import RaftmqError
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import Clock, DiskLevel, Forward
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions
 
 _log = structlog.get_logger(__name__)
@@ -35,8 +36,9 @@ class LoadMeter:
         self._clock = clock
         self._free_bytes = free_bytes
         self._began = clock.tick()
+        self.peer_methods = PeerMethods({MEASURE_NODE: self.handle})
 
-    def handle(self) -> bytes:
+    async def handle(self, _request: bytes, _timeout_ms: int) -> bytes:
         """Answer the controller's leader."""
         traffic, uptime_s = self._local_partitions.traffic, (self._clock.tick() - self._began) // 1000
         answer = peer_pb2.MeasureNodeResponse(free_bytes=self._free_bytes())
@@ -62,7 +64,7 @@ class LoadMeter:
 
     async def _ask(self, node: NodeId) -> peer_pb2.MeasureNodeResponse:
         if node == self._local_partitions.replicas.me.node:
-            return peer_pb2.MeasureNodeResponse.FromString(self.handle())
+            return peer_pb2.MeasureNodeResponse.FromString(await self.handle(b"", ASK_WITHIN_MS))
         try:
             answer = await self._forward(node, MEASURE_NODE, b"", ASK_WITHIN_MS)
         except RaftmqError as error:

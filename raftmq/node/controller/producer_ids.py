@@ -49,7 +49,7 @@ class ProducerIds:
             if len(block) > len(self._block):
                 self._block = block
 
-    async def answer(self, request: bytes, timeout_ms: int) -> bytes:
+    async def handle(self, request: bytes, timeout_ms: int) -> bytes:
         """Allocate a block to another node. Works on the controller's leader only. Raises as ``decide``, and
         NotReady."""
         node = NodeId(storage_pb2.ProducerIdsAllocated.FromString(request).node)

@@ -69,7 +69,7 @@ class QueueGroups:
             ) from None
         return found
 
-    async def answer(self, request: bytes, timeout_ms: int) -> bytes:
+    async def handle(self, request: bytes, timeout_ms: int) -> bytes:
         """Answer the request that ``ensure`` on any node sends to the leader."""
         asked = storage_pb2.EnsureQueueGroup.FromString(request)
         new_group = SetQueueGroup(asked.topic, asked.name, QueueSettings(), only_new=True)

@@ -9,13 +9,13 @@ from raftmq.core.records.membership import membership_from_proto, membership_to_
 from raftmq.errors import NoLeader
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.interfaces import Clock, Forward
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica import membership
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.membership import Configuration
 
 INSPECT_GROUP = "raftmq.controller/InspectGroup"
 CHANGE_GROUP = "raftmq.controller/ChangeGroup"
-GROUP_METHODS = frozenset((INSPECT_GROUP, CHANGE_GROUP))
 
 
 class RaftGroupAdmin:
@@ -25,6 +25,7 @@ class RaftGroupAdmin:
         self._local_partitions = local_partitions
         self._forward = forward
         self._clock = clock
+        self.peer_methods = PeerMethods({INSPECT_GROUP: self._handle_inspect, CHANGE_GROUP: self._handle_change})
 
     async def configuration(self, group_id: GroupId, timeout_ms: int) -> Configuration:
         """Return the configuration of a group, as it is at some moment after the call began."""
@@ -39,13 +40,13 @@ class RaftGroupAdmin:
         )
         await self._ask(group_id, CHANGE_GROUP, request.SerializeToString(), timeout_ms)
 
-    async def handle(self, method: str, request: bytes, timeout_ms: int) -> bytes:
-        """Answer a request, as the leader of a group."""
-        if method == INSPECT_GROUP:
-            group_id = GroupId(peer_pb2.InspectGroupRequest.FromString(request).group)
-            await self._local_partitions.barrier(group_id, timeout_ms)
-            found = membership.configuration(self._local_partitions.replicas, group_id, self._clock.tick())
-            return _to_proto(found).SerializeToString()
+    async def _handle_inspect(self, request: bytes, timeout_ms: int) -> bytes:
+        group_id = GroupId(peer_pb2.InspectGroupRequest.FromString(request).group)
+        await self._local_partitions.barrier(group_id, timeout_ms)
+        found = membership.configuration(self._local_partitions.replicas, group_id, self._clock.tick())
+        return _to_proto(found).SerializeToString()
+
+    async def _handle_change(self, request: bytes, _timeout_ms: int) -> bytes:
         change = peer_pb2.ChangeGroupRequest.FromString(request)
         target = membership_from_proto(change.target)
         expected = LogIndex(change.expected_index)
@@ -59,7 +60,7 @@ class RaftGroupAdmin:
         if leader is None:
             raise NoLeader(f"no leader of group {group_id} is known")
         if leader == self._local_partitions.replicas.me.node:
-            return await self.handle(method, request, timeout_ms)
+            return await self.peer_methods.call(method, request, timeout_ms)
         return await self._forward(leader, method, request, timeout_ms)
 
     def _leader(self, group_id: GroupId) -> NodeId | None:

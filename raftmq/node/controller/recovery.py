@@ -23,7 +23,6 @@ from contextlib import suppress
 from typing import Any
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
@@ -34,11 +33,12 @@ from raftmq.core.raft.forcing import next_era
 from raftmq.core.raft.membership import halves, majority
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.membership import membership_from_proto, membership_to_proto
-from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFailed, RaftmqError, Unimplemented
+from raftmq.errors import NoLeader, NotReady, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.formation import Identify, ask_all, question
 from raftmq.node.interfaces import Clock, Forward, PeerInfo
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.recovery import SurvivingReplica, held
 
@@ -168,7 +168,6 @@ STAND_BACK = "raftmq.recovery/StandBack"
 LEAD_ALONE = "raftmq.recovery/LeadAlone"
 GIVE_UP = "raftmq.recovery/GiveUp"
 GIVEN_UP = "raftmq.recovery/GivenUp"
-RECOVERY_METHODS = frozenset((SURVEY, STAND_BACK, LEAD_ALONE, GIVE_UP, GIVEN_UP))
 
 CALL_TIMEOUT_MS = 10_000
 IDENTIFY_WITHIN_S = 2.0
@@ -216,6 +215,15 @@ class Recovery:
         self._driving = asyncio.Lock()
         self._notified: dict[ReplicaId, int] = {}
         self._notifying: set[asyncio.Task[None]] = set()
+        self.peer_methods = PeerMethods(
+            {
+                SURVEY: self._handle_survey,
+                STAND_BACK: self._handle_stand_back,
+                LEAD_ALONE: self._handle_lead_alone,
+                GIVE_UP: self._handle_give_up,
+                GIVEN_UP: self._handle_given_up,
+            }
+        )
 
     @property
     def _me(self) -> ReplicaId:
@@ -334,44 +342,48 @@ class Recovery:
 
     async def _ask(self, node: NodeId, method: str, request: bytes) -> bytes:
         if node == self._me.node:
-            return await self.handle(method, request, CALL_TIMEOUT_MS)
+            return await self.peer_methods.call(method, request, CALL_TIMEOUT_MS)
         return await self._forward(node, method, request, CALL_TIMEOUT_MS)
 
-    # -- what other nodes ask ----------------------------------------------------------------------------------------
+    # -- peer methods ------------------------------------------------------------------------------------------------
 
-    async def handle(self, method: str, request: bytes, timeout_ms: int) -> bytes:
-        """Answer a request of another node. Raises RaftmqError."""
-        try:
-            replicas, now = self._local_partitions.replicas, self._clock.tick()
-            if method == SURVEY:
-                known = [held(group) for group in replicas.groups.values()]
-                heartbeats = replicas.heartbeats
-                heard = [
-                    ReplicaId(node, heartbeats.peer(node).store)
-                    for node in heartbeats.nodes
-                    if heartbeats.silence(node, now) < self._heard_within_ms
-                ]
-                return held_to_proto(known, heard).SerializeToString()
-            if method == GIVEN_UP:
-                self._heard_given_up(from_message(ReplicaId, peer_pb2.GivenUpRequest.FromString(request).disk))
-            elif method == GIVE_UP:
-                asked = peer_pb2.GiveUpRequest.FromString(request)
-                disks = _replicas_from(asked.disks)
-                left = {GroupId(group.group): _replicas_from(group.left) for group in asked.groups}
-                wall_ms = self._clock.wall_ms()
-                await self._controller.decide(lambda image: give_up(image, disks, left, wall_ms), timeout_ms)
-            elif method == STAND_BACK:
-                terms = terms_from(peer_pb2.StandBackRequest.FromString(request).groups)
-                back = {group: term for group, (term, _) in terms.items()}
-                await self._until_there(back, timeout_ms)
-                await self._durably(lambda done: replicas.recovering.stand_back(back, now, done), timeout_ms)
-            else:
-                alone = terms_from(peer_pb2.LeadAloneRequest.FromString(request).groups)
-                await self._durably(lambda done: replicas.recovering.lead_alone(alone, now, done), timeout_ms)
-                _log.warning("leading without a majority", groups=sorted(alone))
-            return peer_pb2.RecoveryStepResponse().SerializeToString()
-        except DecodeError:
-            raise InvalidArgument(f"the bytes are no request of {method}") from None
+    async def _handle_survey(self, _request: bytes, _timeout_ms: int) -> bytes:
+        replicas, now = self._local_partitions.replicas, self._clock.tick()
+        known = [held(replica) for replica in replicas.groups.values()]
+        heartbeats = replicas.heartbeats
+        heard = [
+            ReplicaId(node, heartbeats.peer(node).store)
+            for node in heartbeats.nodes
+            if heartbeats.silence(node, now) < self._heard_within_ms
+        ]
+        return held_to_proto(known, heard).SerializeToString()
+
+    async def _handle_stand_back(self, request: bytes, timeout_ms: int) -> bytes:
+        replicas, now = self._local_partitions.replicas, self._clock.tick()
+        terms = terms_from(peer_pb2.StandBackRequest.FromString(request).groups)
+        back = {group: term for group, (term, _) in terms.items()}
+        await self._until_there(back, timeout_ms)
+        await self._durably(lambda done: replicas.recovering.stand_back(back, now, done), timeout_ms)
+        return peer_pb2.RecoveryStepResponse().SerializeToString()
+
+    async def _handle_lead_alone(self, request: bytes, timeout_ms: int) -> bytes:
+        replicas, now = self._local_partitions.replicas, self._clock.tick()
+        alone = terms_from(peer_pb2.LeadAloneRequest.FromString(request).groups)
+        await self._durably(lambda done: replicas.recovering.lead_alone(alone, now, done), timeout_ms)
+        _log.warning("leading without a majority", groups=sorted(alone))
+        return peer_pb2.RecoveryStepResponse().SerializeToString()
+
+    async def _handle_give_up(self, request: bytes, timeout_ms: int) -> bytes:
+        message = peer_pb2.GiveUpRequest.FromString(request)
+        disks = _replicas_from(message.disks)
+        left = {GroupId(group.group): _replicas_from(group.left) for group in message.groups}
+        wall_ms = self._clock.wall_ms()
+        await self._controller.decide(lambda image: give_up(image, disks, left, wall_ms), timeout_ms)
+        return peer_pb2.RecoveryStepResponse().SerializeToString()
+
+    async def _handle_given_up(self, request: bytes, _timeout_ms: int) -> bytes:
+        self._heard_given_up(from_message(ReplicaId, peer_pb2.GivenUpRequest.FromString(request).disk))
+        return peer_pb2.RecoveryStepResponse().SerializeToString()
 
     async def _until_there(self, groups: Collection[GroupId], timeout_ms: int) -> None:
         """Wait until this node has a replica of each of these groups, but no longer than half of `timeout_ms`. For a

@@ -32,6 +32,7 @@ from raftmq.core.partition.machine import PartitionMachine
 from raftmq.errors import InvalidArgument, RaftmqError
 from raftmq.node.controller.controller import Controller
 from raftmq.node.interfaces import Forward
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.replica import Replica
 
@@ -96,6 +97,7 @@ class UnusedTopics:
         self._not_before_ms: dict[str, int] = {}
         """What the answers of other nodes have shown."""
         self._news = asyncio.Event()
+        self.peer_methods = PeerMethods({UNUSED_FOR: self.handle})
 
     # -- what happens here -------------------------------------------------------------------------------------------
 
@@ -146,7 +148,7 @@ class UnusedTopics:
             return 0
         return _now_ms() - max(self._readers.last_ms[topic.name], self._reset_ms)
 
-    def handle(self, request: bytes) -> bytes:
+    async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
         """Answer the controller's leader. Raises InvalidArgument."""
         if len(request) % 8:
             raise InvalidArgument(f"the bytes are no request of {UNUSED_FOR}")
@@ -213,7 +215,7 @@ class UnusedTopics:
 
     async def _ask(self, node: NodeId, request: bytes) -> Sequence[int]:
         if node == self._controller.node_id:
-            return _unpacked(self.handle(request))
+            return _unpacked(await self.handle(request, WITHIN_MS))
         return _unpacked(await self._forward(node, UNUSED_FOR, request, WITHIN_MS))
 
 

@@ -35,6 +35,7 @@ from raftmq.errors import InvalidArgument, NoLeader, NotEnoughReplicas, NotLeade
 from raftmq.internal.v1 import groups_pb2
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.interfaces import Clock, Forward
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.leader.depth import Starts
 from raftmq.node.replica.local_partitions import LocalPartitions
 
@@ -85,6 +86,7 @@ class GroupPositions:
         self._consumed = local_partitions.replicas.maintenance.consumed_positions
         self._answers: dict[GroupId, _Answer] = {}
         self._wanted_of: tuple[MetadataImage | None, dict[TopicPartition, GroupId]] = None, {}
+        self.peer_methods = PeerMethods({READ_POSITIONS: self.handle})
         self._consumed.update({}, clock.tick(), {})  # from here on there may be groups that this node has not heard of
 
     async def run(self) -> None:

@@ -27,6 +27,7 @@ from raftmq.internal.v1 import transactions_pb2
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.coordinator.positions import Metadata
 from raftmq.node.interfaces import Forward
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.leader.transactions import TransactionEnd
 from raftmq.node.replica.local_partitions import LocalPartitions
 
@@ -56,6 +57,7 @@ class TransactionEnds:
         self._waiting: dict[NodeId, list[tuple[transactions_pb2.TransactionEnd, asyncio.Future[str]]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._topics: tuple[MetadataImage | None, dict[int, TopicRecord]] = None, {}
+        self.peer_methods = PeerMethods({END_TRANSACTIONS: self.handle})
 
     def may_be_numbered(self) -> bool:
         """Whether all nodes understand ends that have a number, as far as this one knows."""

@@ -11,14 +11,20 @@ from typing import TypeVar, cast
 
 from grpc import aio
 
+from raftmq.common.auth.authentication import Authenticator
 from raftmq.common.auth.callers import Caller
 from raftmq.common.ids import BootCount, NodeId, StoreId
 from raftmq.common.tls.node import Security
 from raftmq.errors import RaftmqError, Unavailable
-from raftmq.node.broker import CallDispatcher, ClientServer, Forwarder, ServerFacts, Surroundings, assemble
+from raftmq.node.broker import CallDispatcher, ClientServer, Forwarder, RoutingCounts, ServerFacts, register_services
+from raftmq.node.broker.cluster_service import NodeHealth, OtherNodes, SecurityStatus
 from raftmq.node.broker.dispatch.deadlines import LEADER_WAIT_MS
+from raftmq.node.broker.monitoring.activity import Activity
+from raftmq.node.broker.security.admission import Admission
+from raftmq.node.broker.transactions import TransactionClient
 from raftmq.node.broker.view import MetadataView
 from raftmq.node.coordinator.coordinator import Coordinator
+from raftmq.node.interfaces import Store
 from raftmq.node.replica.manager import ReplicaManager
 from raftmq.node.replica.snapshots.backup_reader import LogCopies
 from raftmq.node.replica.snapshots.transfer import LogReader
@@ -106,6 +112,43 @@ def no_copies() -> LogCopies:
     return LogCopies(cast(ReplicaManager, FakeReplicas()), cast(LogReader, None), 1)
 
 
+def services(
+    host: FakeHost,
+    cluster: FakeCluster,
+    *,
+    store: Store,
+    coordinator: Coordinator,
+    clock: ManualClock,
+    forwarder: Forwarder,
+    rng: Random,
+    nodes: OtherNodes,
+    security: SecurityStatus,
+) -> tuple[CallDispatcher, MetadataView]:
+    """Build the real dispatcher and services on top of fake partitions and a fake controller."""
+    authenticator = Authenticator(lambda: cluster.image.users, cluster.cluster_id)
+    dispatcher = CallDispatcher(host, cluster, forwarder, rng, Admission(), authenticator)
+    view = MetadataView(host, cluster, FakeQueues(), TransactionClient(host, cluster, dispatcher))
+    register_services(
+        dispatcher,
+        view,
+        store=store,
+        copies=no_copies(),
+        operations=FakeOperations(cluster),
+        recovery=NO_RECOVERY,
+        coordinator=coordinator,
+        transactions=transactions_of(host, coordinator, cluster, clock),
+        activity=Activity(host, cluster, coordinator, clock),
+        routed=RoutingCounts(),
+        nodes=nodes,
+        facts=FACTS,
+        health=NodeHealth(),
+        security=security,
+        clock=clock,
+        rng=rng,
+    )
+    return dispatcher, view
+
+
 async def _start(number: int, leaders: dict[int, int], nodes: dict[int, Node], authorities: bytes) -> Node:
     host, cluster = FakeHost(number, leaders), FakeCluster(number, image_of(ORDERS, SINGLE))
     hops: list[tuple[int, str, bytes]] = []
@@ -119,17 +162,20 @@ async def _start(number: int, leaders: dict[int, int], nodes: dict[int, Node], a
     store = MemoryStore(node=NodeId(number), store_id=StoreId(100 + number))
     groups, clock = GroupsHost(host.leads), ManualClock()
     coordinator = Coordinator(groups, lambda: cluster.image, lambda: cluster.current, clock)
-    operations, forwarder = FakeOperations(cluster), Forwarder(forward)
-    around = Surroundings(
-        lambda: {NodeId(1), NodeId(2), NodeId(3)} - {number},
-        lambda node: node in nodes,
-        security=cast(Security, SimpleNamespace(authorities=lambda: authorities, expires_s=int, accepts_both=False)),
+    tls = cast(Security, SimpleNamespace(authorities=lambda: authorities, expires_s=int, accepts_both=False))
+    calls, view = services(
+        host,
+        cluster,
+        store=store,
+        coordinator=coordinator,
+        clock=clock,
+        forwarder=Forwarder(forward),
+        rng=Random(number),
+        nodes=OtherNodes(
+            NodeId(number), lambda: {NodeId(1), NodeId(2), NodeId(3)} - {number}, is_connected=nodes.__contains__
+        ),
+        security=SecurityStatus(tls=tls),
     )
-    view = MetadataView(host, cluster, FakeQueues())
-    calls = assemble(
-        view, operations, store, forwarder, FACTS, Random(number), coordinator,
-        clock, no_copies(), NO_RECOVERY, transactions_of(host, coordinator, cluster, clock), around=around,
-    )  # fmt: skip
     server = ClientServer("127.0.0.1:0", calls, max_message_bytes=MAX_MESSAGE_BYTES)
     port = await server.start()
     # Generous: what is too large must be refused by the node, not here.

@@ -15,26 +15,21 @@ from raftmq.common.ids import CONTROLLER_GROUP, BootCount, GroupId, NodeId, Repl
 from raftmq.core.metadata.features import Hold
 from raftmq.core.metadata.topics import GROUPS_TOPIC
 from raftmq.errors import Unavailable
-from raftmq.node.broker import CallDispatcher, Forwarder, assemble
-from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER
-from raftmq.node.broker.view import MetadataView
+from raftmq.node.broker import CallDispatcher, Forwarder
+from raftmq.node.broker.cluster_service import DESCRIBE_CLUSTER, OtherNodes, SecurityStatus
 from raftmq.node.coordinator.coordinator import Coordinator
 from raftmq.node.replica.replica import Replica
 from raftmq.v1 import cluster_pb2
 from raftmq.version import __version__
-from tests.node.broker.cluster import FACTS, Node, no_copies, rejection, running
+from tests.node.broker.cluster import Node, rejection, running, services
 from tests.node.broker.fakes import (
     CLUSTER_ID,
-    NO_RECOVERY,
     TERM,
     FakeCluster,
     FakeGroup,
     FakeHost,
-    FakeOperations,
-    FakeQueues,
     image_of,
     topic_record,
-    transactions_of,
 )
 from tests.node.coordinator.fakes import GroupsHost, ManualClock
 from tests.node.replica.world import World
@@ -62,14 +57,21 @@ def calls_of(world: World, number: int) -> CallDispatcher:
     host = FakeHost(number, {1: 1})
     host.replicas = world.nodes[NodeId(number)].replicas  # type: ignore[assignment]
     cluster = FakeCluster(number, image_of(topic_record("things", [1])), controller_node=None)
-    operations = FakeOperations(cluster)
     store = world.nodes[NodeId(number)].store
     clock = ManualClock()
     coordinator = Coordinator(GroupsHost(host.leads), lambda: cluster.image, lambda: True, clock)
-    return assemble(
-        MetadataView(host, cluster, FakeQueues()), operations, store, Forwarder(no_forward), FACTS, Random(1),
-        coordinator, clock, no_copies(), NO_RECOVERY, transactions_of(host, coordinator, cluster, clock),
-    )  # fmt: skip
+    dispatcher, _ = services(
+        host,
+        cluster,
+        store=store,
+        coordinator=coordinator,
+        clock=clock,
+        forwarder=Forwarder(no_forward),
+        rng=Random(1),
+        nodes=OtherNodes(NodeId(number)),
+        security=SecurityStatus(),
+    )
+    return dispatcher
 
 
 async def states(world: World, number: int, *topics: str, at: int = 0) -> list[cluster_pb2.ReplicaState]:

@@ -66,7 +66,7 @@ RATES = ("records_in", "bytes_in", "records_out", "bytes_out")
 
 
 class Activity:
-    """``run`` until cancelled. `measure`: the server sets it; without it nothing is known of the process."""
+    """``run`` until cancelled. `measure` returns the CPU, memory and disk usage of the process."""
 
     def __init__(
         self,
@@ -76,9 +76,10 @@ class Activity:
         clock: Clock,
         traffic: Traffic | None = None,
         lags: KnownLags = tuple,
+        measure: Callable[[], Usage] = Usage,
     ) -> None:
         self.history = History()
-        self.measure: Callable[[], Usage] = Usage
+        self.measure = measure
         self._local_partitions = local_partitions
         self._controller = controller
         self._coordinator = coordinator

@@ -308,13 +308,14 @@ class Authorizer:
         permissions: Permissions,
         owners: ProducerOwners | None = None,
         image: Callable[[], MetadataImage] = MetadataImage,
+        *,
+        audit: AuditLog | None = None,
     ) -> None:
         """`owners`: None: producer ids belong to nobody. `image`: what this node knows of the cluster now."""
         self.permissions = permissions
         self._image = image
         self._owners = owners
-        self.audit: AuditLog | None = None
-        """The server sets it."""
+        self.audit = audit
         self.administrative = {full_name(name) for name, needs in NEEDS.items() if _changes(needs)} - {
             full_name("Backup.ReadLog")  # thousands of calls, each after a GetLogEnd
         }

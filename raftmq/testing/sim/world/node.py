@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 class ObservedCore(NodeCore):
     """Remembers which replicas something happened to."""
 
-    def __init__(self, *parts: Any) -> None:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         self.touched: set[GroupId] = set()
         self.orders: dict[GroupId, Term] = {}
         """In which term each group's newest snapshot was begun; it may be resumed in later ones."""
@@ -55,7 +55,7 @@ class ObservedCore(NodeCore):
         """Answer of every end of a transaction that this node begins to tell, with the coordinator's group."""
         self.told: Callable[[transactions_pb2.TransactionEnd], None] = lambda end: None
         """Answer of every end that a part on this node is told."""
-        super().__init__(*parts)
+        super().__init__(*args, **kwargs)
         tell, self.end_part = self.transactions._tell, self._ends._end
 
         def ending(message: transactions_pb2.TransactionEnd, timeout_ms: int) -> Any:
@@ -296,9 +296,16 @@ class NodeProcess(Process):
         self.driver = SimDriver(self, Random(self.rng.getrandbits(64)))
         links = self.links = Links(self._network, self, Random(self.rng.getrandbits(64)))
         node_core = ObservedCore(
-            config, formation, store, links, self.driver, self.driver.wake, self.clock,
-            Random(self.rng.getrandbits(64)), self._secrets.randbytes,
-        )  # fmt: skip
+            config,
+            formation,
+            store=store,
+            links=links,
+            reader=self.driver,
+            wake=self.driver.wake,
+            clock=self.clock,
+            rng=Random(self.rng.getrandbits(64)),
+            entropy=self._secrets.randbytes,
+        )
         node_core.touched = set(node_core.replicas.groups)
         self._cluster.plan.tune(node_core)
         self.node_core = node_core
