@@ -98,13 +98,13 @@ from raftmq.node.replica.snapshots.transfer import LogReader, SnapshotReceiver, 
 _log = structlog.get_logger(__name__)
 
 COMMIT_NOTIFY_DELAY_MS = 10
-"""See ``RaftConfig``: with one record in flight, half of a partition's messages would carry nothing but a commit
-index."""
+"""How long a leader delays a message that carries only a new commit index (see ``RaftConfig``). Without the delay, half
+of a partition's messages would be of this kind when one record is in flight."""
 NEW_ID_WITHIN_MS = 10_000
 
 
 class Links(Transport, Protocol):
-    """What a node needs of its connections to other nodes: ``interfaces.Transport``, peers and forwarded calls."""
+    """A node's connections to other nodes: frames (``interfaces.Transport``), forwarded calls and snapshots."""
 
     def set_peers(self, peers: Mapping[NodeId, tuple[str, int]]) -> None: ...
     def redial_now(self, node: NodeId) -> None: ...
@@ -122,15 +122,15 @@ class Links(Transport, Protocol):
 
 @dataclass(slots=True)
 class ElectionStats:
-    """Counts elections and failures of this node's replicas since the start, over all groups."""
+    """Counts the elections and failures of all replicas on this node since the process started."""
 
     campaigns: int = 0
-    """Terms in which a replica of this node asked for votes."""
+    """The number of terms in which a replica on this node requested votes."""
     won: int = 0
     leaderships_ended: int = 0
     halts: int = 0
     started_over: int = 0
-    """Replicas that were found damaged, and get all their data from other nodes again."""
+    """The number of replicas that were found damaged and are rebuilt from other nodes."""
 
 
 async def _accepts_nothing(_host: str, _port: int) -> bool:
@@ -408,8 +408,8 @@ class NodeCore(ReplicaEvents):
         return AclDryRun(lambda: self.controller.image.rules, image=lambda: self.controller.image)
 
     def _rules(self) -> Rules:
-        """The rules of users. Raises NotReady until this process knows at least those that were there when it began:
-        older ones may allow what was taken away since."""
+        """Return the ACL rules. Raises NotReady until this process has at least the rules that were committed when it
+        started, because older rules may allow what has since been revoked."""
         if not self.controller.was_current():
             raise NotReady("this node has yet to learn from the controller what users may do")
         return self.controller.image.rules
@@ -419,27 +419,30 @@ class NodeCore(ReplicaEvents):
         return address is not None and await self._probes.accepts(*address)
 
     def kafka_address(self, node: NodeId) -> tuple[str, int] | None:
-        """Where Kafka's clients reach `node`: as it says with its heartbeats, else as this node's file says, for nodes
-        that were not heard yet or run an older release. None: they do not."""
+        """Return the address at which Kafka clients reach `node`, or None if it has no Kafka listener.
+
+        The address comes from the node's heartbeats. For a node that has not been heard yet, or that runs an older
+        release, it comes from this node's configuration file.
+        """
         return self.replicas.heartbeats.peer(node).kafka_address or self._config.kafka_address(node)
 
     @property
     def is_removed(self) -> bool:
-        """An operator has removed this node from the cluster, as far as it knows."""
+        """Whether an operator has removed this node from the cluster, as far as this node knows."""
         return self._control_loop.is_removed
 
     @property
     def trouble(self) -> str:
-        """What keeps this node from its part in the cluster until an operator acts; "" if nothing does."""
+        """The problem that keeps this node out of the cluster until an operator acts, or "" if there is none."""
         return self.recovery.trouble or self._control_loop.trouble
 
     @property
     def missing(self) -> str:
-        """While this node knows no leader of the cluster: which nodes do not answer, and what to do."""
+        """Which nodes do not respond and what to do about it, while this node knows no controller leader."""
         return self._discovery.missing
 
     def start(self) -> None:
-        """Dial the other nodes, and run the replicas on this disk; a new disk gets a replica of the metadata group."""
+        """Dial the other nodes and start the replicas on this disk. A new disk gets a replica of the metadata group."""
         self._started = True
         self._adopt(self.controller.image)
         if self.replicas.group(CONTROLLER_GROUP) is None:
@@ -452,15 +455,16 @@ class NodeCore(ReplicaEvents):
         """Run all background tasks until cancelled, or until one of them fails."""
         await asyncio.gather(*(task.run() for task in self._background_tasks))
 
-    # -- what other nodes send ---------------------------------------------------------------------------------------
+    # -- messages from other nodes -----------------------------------------------------------------------------------
 
     def has_removed(self, node: NodeId) -> bool:
-        """Whether `node` belongs to the cluster no more: its certificate, which lasts longer, opens nothing then.
+        """Return whether `node` was removed from the cluster. Its certificate may still be valid, but grants no access.
 
-        While it is being removed, it stays a member of the controller's group until it has learned of that. Members of
-        that group are known from the log as soon as this process starts, and the metadata a moment later. And this node
-        may have been away when `node` was added anew. Others tell it so: by naming `node` as the controller's leader,
-        or, while there is none, when this node asks who there is (``controller.peers``).
+        A node that is being removed stays a member of the metadata group until it has learned of its removal. The
+        members of that group are known from the log as soon as this process starts, and the metadata a moment later.
+        This node may also have been down when `node` was added again. It learns of that from other nodes: they name
+        `node` as the controller leader or, while there is no leader, list it during peer discovery
+        (``controller.peers``).
         """
         has_read = self.controller.has_read()
         if has_read and not self._image.has_removed(node):
@@ -488,7 +492,7 @@ class NodeCore(ReplicaEvents):
         self.replicas.on_peer_lost(node, boot)
 
     async def serve_forwarded(self, call: peer_pb2.ForwardRequest) -> peer_pb2.ForwardResponse:
-        """Answer a call that another node has forwarded. Raises RaftmqError."""
+        """Handle a call from another node: a forwarded client call ("/...") or a peer method. Raises RaftmqError."""
         if not self._started:
             raise NotReady("this node is still starting")
         if call.method.startswith("/"):
@@ -511,7 +515,7 @@ class NodeCore(ReplicaEvents):
         )
         return (await self._links.forward(node, call, remaining_ms / 1000)).response
 
-    # -- what changes ------------------------------------------------------------------------------------------------
+    # -- replica events ----------------------------------------------------------------------------------------------
 
     def leader_known(self, notice: LeaderNotice) -> None:
         if notice.leader == self.me.node and notice.in_sync:
@@ -553,8 +557,11 @@ class NodeCore(ReplicaEvents):
         last = replica.node.last_index
         _log.error(
             "the other replicas contradict what is committed here",
-            group=replica.id, conflict=conflict, last_index=last, next_offset=replica.machine.next_offset,
-        )  # fmt: skip
+            group=replica.id,
+            conflict=conflict,
+            last_index=last,
+            next_offset=replica.machine.next_offset,
+        )
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
         self.elections.started_over += 1
@@ -619,7 +626,7 @@ class NodeCore(ReplicaEvents):
         return [node for node in self._peers.dialled if not self._links.is_connected(node)]
 
     def identified(self, request: peer_pb2.IdentifyRequest) -> peer_pb2.IdentifyResponse:
-        """Answer ``Identify``: with this node's cluster, and whether the cluster knows the disk of the asking node."""
+        """Respond to ``Identify`` with this node's cluster, and whether the cluster knows the sender's disk."""
         sender = getattr(request, "from")  # a keyword in Python
         known = self.controller.image.admits(ReplicaId(NodeId(sender.node), StoreId(sender.store)))
         if request.HasField("at") and request.seed_digest == self._formation.seed_digest:
@@ -641,11 +648,11 @@ class NodeCore(ReplicaEvents):
                 answer.witnessed.CopyFrom(peer_pb2.DiskEpoch(**to_fields(epoch)))
         return answer
 
-    # -- the end -----------------------------------------------------------------------------------------------------
+    # -- shutdown ----------------------------------------------------------------------------------------------------
 
     async def hand_over(self) -> None:
-        """Ask an in-sync replica of every group led here to take over, wait until all have, and take no leadership
-        back."""
+        """Transfer every leadership on this node to an in-sync replica, wait for the transfers, and accept no new
+        leadership."""
         if self.epochs.is_lost:
             return  # this node drops all frames, so it would not learn that another replica leads
         self.replicas.heartbeats.is_leaving = True
@@ -666,6 +673,7 @@ class NodeCore(ReplicaEvents):
 
 
 def settings(config: NodeConfig, restored_ms: int = 0) -> ReplicaSettings:
+    """Return the replica settings that follow from a node's configuration."""
     timeouts, limits = config.cluster.timeouts, config.cluster.limits
     return ReplicaSettings(
         raft=RaftConfig(
@@ -681,7 +689,7 @@ def settings(config: NodeConfig, restored_ms: int = 0) -> ReplicaSettings:
 
 
 def _tokens(config: NodeConfig) -> TokenVerifier | None:
-    """Return what checks the tokens of other systems; None if cluster.yml names none."""
+    """Return the verifier for tokens of external issuers, or None if cluster.yml names no issuer."""
     permissions = config.cluster.permissions
     if permissions is None or not permissions.tokens:
         return None

@@ -1,10 +1,10 @@
-"""Composition root of a real node: the only module that builds the concrete classes, and starts and stops them in
-order.
+"""Runs a node as a process. This is the only module that builds the real disk, network and listeners, and it starts and
+stops them in order.
 
-    start   http ─> disk ─> peer listener ─> formation ─> transport ─> assembly ─> storage thread ─> clients ─> upkeep
-    stop    upkeep ─> leaderships handed over ─> clients ─> storage thread ─> transport, peer listener ─> disk ─> http
+    start   HTTP ─> disk ─> peer listener ─> formation ─> transport ─> node core ─> storage thread ─> clients ─> upkeep
+    stop    upkeep ─> leadership transfers ─> clients ─> storage thread ─> transport, peer listener ─> disk ─> HTTP
 
-A node that cannot trust its disk any more stops at once, without the order: see ``Node.failed``.
+A node that can no longer trust its disk skips this order and stops at once. See ``Node.failed``.
 """
 
 from __future__ import annotations
@@ -79,21 +79,22 @@ if TYPE_CHECKING:
 _log = structlog.get_logger(__name__)
 
 EXIT_STORAGE_FAILED = 70
-"""Exit status after a failed write or sync, or a broken invariant (EX_SOFTWARE of sysexits.h): what is on disk must be
-read anew."""
+"""The exit status after a failed write or sync, or a broken invariant (EX_SOFTWARE of sysexits.h). The state must be
+read from disk again."""
 EXIT_NOT_YET = 75
-"""Exit status if the machine does not have the configured address yet, the name of the host is not known yet, a port is
-taken, or the disk is full (EX_TEMPFAIL). That may be over in a moment: the node should be started again."""
+"""The exit status after a temporary failure (EX_TEMPFAIL): the machine does not have the configured address yet, the
+host name does not resolve yet, a port is in use, or the disk is full. The node should be restarted."""
 EXIT_REFUSED = 78
-"""Exit status if the node must not start like this (EX_CONFIG): the text on stderr says what to do."""
+"""The exit status if the node must not start in this state (EX_CONFIG). The message on stderr says what to do."""
 CLIENT_GRACE_S = 2.0
-"""How long calls under way may still take when the node stops."""
+"""How long calls in flight may take to finish when the node stops."""
 
 
 class Node:
-    """One running node. It is the ``rpc.Receiver`` of the peer listener, which is up before the `NodeCore` exists.
+    """One running node. It receives the peer listener's traffic, because that listener is up before the `NodeCore`.
 
-    ``failed`` is set when the disk has failed, or an invariant of the pump or upkeep: the process must end at once.
+    ``failed`` is set when the disk fails, or when the pump or a background task breaks an invariant. The process must
+    then end at once.
     """
 
     def __init__(self, config: NodeConfig, lines_dropped: Callable[[], int]) -> None:
@@ -114,7 +115,7 @@ class Node:
     # -- start and stop ----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Return when clients are served. Raises StorageRefused, CutOff, OSError (a port is taken)."""
+        """Start the node, and return once it serves clients. Raises StorageRefused, CutOff, or OSError for a port."""
         config, closers, observed = self._config, self._closers, self._observed
         await check_encryption(config)
         if (files := config.tls_files) is not None:
@@ -352,7 +353,7 @@ class Node:
         )
 
     async def stop(self) -> None:
-        """Hand leadership over, answer the calls under way, close the disk. Bounded by ``shutdown_timeout_ms``."""
+        """Transfer leaderships, finish the calls in flight, and close the disk, within ``shutdown_timeout_ms``."""
         self._observed.is_stopping = True
         await self._closers.aclose()
 
@@ -362,8 +363,8 @@ class Node:
             self.failed.set_result(error)
 
     def _upkeep_ended(self, upkeep: asyncio.Task[None]) -> None:
-        """Stop the node if its upkeep has ended: it would serve clients, but never register, balance or expire anything
-        again."""
+        """Stop the node if a background task has ended. Otherwise it would serve clients, but never register, balance
+        or expire anything again."""
         if not self._observed.is_stopping:
             error = None if upkeep.cancelled() else upkeep.exception()
             self._failed(error or RuntimeError("the upkeep of this node has ended"))
@@ -373,7 +374,7 @@ class Node:
     ) -> peer_pb2.IdentifyResponse:
         return await identify(join_address(host, port), request, timeout_s, self._security)
 
-    # -- what other nodes ask ----------------------------------------------------------------------------------------
+    # -- messages from other nodes -----------------------------------------------------------------------------------
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         if self._node_core is not None and self._driver is not None:
@@ -463,7 +464,7 @@ def _spare_the_collector() -> None:
 
 
 def _end_failed(error: BaseException, sink: LogSink) -> None:
-    """Raise HistoryLost, after which the node can be closed in order and started anew. End the process for any other
+    """Re-raise HistoryLost, after which the node can shut down in order and restart. End the process for any other
     error."""
     if isinstance(error, HistoryLost):
         raise error

@@ -1,10 +1,10 @@
-"""Balances that are under way, as the controller's leader drives them.
+"""Drives balance operations, which even out the replicas across nodes. This runs on the controller leader.
 
     measure nodes ──> plan ──> moves, a few at a time ──> measure and plan again ──nothing to move──> preferred leaders
 
-The log says only that a balance runs, and which moves it has begun. The rest of the plan is in memory: whoever leads
-the controller next makes a new one, from where the replicas are then. So does this leader where its plan cannot go on,
-because nodes went away or topics were deleted.
+The metadata log records only that a balance is running, and which moves it has started. The rest of the plan is in
+memory, so the next controller leader makes a new plan from the current placement. The same leader also plans again when
+nodes have gone down or topics were deleted, and its plan cannot continue.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ class _BalanceRun:
     plan: BalancePlan
     size: Mapping[GroupId, int]
     resumes: Tick
-    """When the next move may begin."""
+    """The earliest time at which the next move may start."""
 
 
 class Balancer:
-    """`bytes_per_s`: replicas are moved no faster than this on average, all nodes together."""
+    """Plans balances and paces their moves, to an average of at most `bytes_per_s` across the whole cluster."""
 
     def __init__(self, local_partitions: LocalPartitions, measuring: LoadMeter, clock: Clock, bytes_per_s: int) -> None:
         self._local_partitions = local_partitions
@@ -42,20 +42,21 @@ class Balancer:
         self._courses: dict[int, _BalanceRun] = {}
 
     async def plan(self, image: MetadataImage) -> tuple[BalancePlan, Measurements]:
-        """Plan how to balance the cluster from where it is now."""
+        """Measure the nodes, and plan a balance from the current placement."""
         measured = await self._measuring.survey(image)
         in_sync = {group: self._local_partitions.in_sync(group) for group in image.groups}
         # For thousands of partitions this takes longer than heartbeats may wait.
         return await asyncio.to_thread(plan_balance, image, measured, in_sync), measured
 
     def follow(self, operation: int, plan: BalancePlan, measured: Measurements) -> None:
-        """From now on the operation has this plan."""
+        """Use `plan` for the operation from now on."""
         known = self._courses.get(operation)
         resumes = self._clock.tick() if known is None else known.resumes
         self._courses[operation] = _BalanceRun(plan, measured.size, resumes)
 
     def forget(self, operation: int | None = None) -> None:
-        """The operation is over; None: this node no longer leads the controller."""
+        """Drop the plan of a finished operation. Without `operation`, drop all plans, as after losing the
+        leadership."""
         if operation is None:
             self._courses.clear()
         else:
@@ -67,7 +68,7 @@ class Balancer:
         return operation.moves if course is None else min(operation.moves, len(_due(image, course.plan)))
 
     def next_moves(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
-        """Begin as many moves as may be under way, and as the limit for snapshots allows."""
+        """Return the events that start as many moves as the concurrency limit and the snapshot rate limit allow."""
         course = self._courses.get(operation.id)
         room = MOVES_AT_ONCE - len(image.moves_of(operation.id))
         if course is None or self._clock.tick() < course.resumes:
@@ -85,15 +86,15 @@ class Balancer:
         return list(begun.values())
 
     def began(self, operation: OperationRecord, events: Sequence[Event]) -> None:
-        """These moves have begun: the next ones wait until there was time to copy so much."""
+        """Record that moves have started, and delay the next ones by the time that copying these replicas takes."""
         course = self._courses.get(operation.id)
         if course is not None:
             size = sum(course.size.get(event.group, 0) for event in events if isinstance(event, MoveBegun))
             course.resumes = Tick(max(self._clock.tick(), course.resumes) + 1000 * size // self._bytes_per_s)
 
     async def look_again(self, image: MetadataImage, operation: OperationRecord) -> str:
-        """No move is under way, and none could begin. Return what the balance waits for; empty: the cluster is
-        balanced."""
+        """Plan again when no move is in progress and none could start. Return what the balance is waiting for, or "" if
+        the cluster is balanced."""
         course = self._courses.get(operation.id)
         wait_ms = 0 if course is None else course.resumes - self._clock.tick()
         if course is not None and wait_ms > 0 and _due(image, course.plan):
@@ -103,8 +104,11 @@ class Balancer:
         return "the next moves are planned" if plan.moves else ""
 
     def preferences(self, image: MetadataImage, operation: OperationRecord) -> list[Event]:
-        """Change preferred leaders as planned. Only where all replicas are in sync: they exist then. A replica that is
-        created after any change of the assignment is not given the group's first configuration."""
+        """Return the events that change preferred leaders as planned.
+
+        Only partitions whose replicas are all in sync are changed, because these replicas are known to exist. A replica
+        that is created after any change of the assignment does not get the group's initial configuration.
+        """
         course = self._courses.get(operation.id)
         changes: list[Event] = []
         for group, replicas in () if course is None else course.plan.preferences.items():
@@ -117,7 +121,7 @@ class Balancer:
 
 
 def _due(image: MetadataImage, plan: BalancePlan) -> list[PlannedMove]:
-    """The moves that are under way, or can still be made."""
+    """Return the planned moves that are in progress or can still be made."""
     due: list[PlannedMove] = []
     for move in plan.moves:
         found, to = image.partition(move.group), image.nodes.get(move.target.node)

@@ -1,13 +1,11 @@
-"""Decides whether the nodes can manage more partitions, by how late they are with their present work.
+"""Admission control for new partitions, based on how far each node's event loop lags behind.
 
-Every replica costs its node time, whether the replica is used or not. Each node reports in its heartbeats how late it
-is with its work (``replica.liveness.election_timeout``). Other nodes wait longer for the leaders of a late node, but
-not beyond a ceiling: a cluster whose nodes come near the ceiling would lose leaders again and again, those of older
-topics too. So a topic is refused before it is created if it would bring one of its nodes near the ceiling, at what a
-replica costs there now.
+Every replica costs its node CPU time, even when idle. Each node reports its lateness in its heartbeats
+(``replica.liveness.election_timeout``). Other nodes extend their election timeouts for the leaders on a late node, but
+only up to a ceiling. A cluster whose nodes approach the ceiling would keep losing leaders, including those of existing
+topics. So a topic is rejected if, at the current cost per replica, it would bring one of its nodes near the ceiling.
 
-Large topics are also created one after the other: while leaders are being elected for one topic, the next topic would
-slow down both.
+Large topics are also created one at a time, because overlapping elections would slow down both topics.
 """
 
 from __future__ import annotations
@@ -23,18 +21,19 @@ from raftmq.errors import PreconditionFailed
 from raftmq.node.replica.liveness.election_timeout import CEILING
 
 LARGE = 100
-"""In partitions. Topics that are not larger are always created: they change little."""
+"""Topics with at most this many partitions add little load, and are always admitted."""
 UNCOUNTED = 1_000
-"""Replicas that a node manages in any case. A node with fewer replicas is late for other reasons, which do not grow
-with the number of replicas."""
+"""Any node can handle this many replicas. A node with fewer is late for other reasons, which do not grow with the
+number of replicas."""
 TIMEOUT_S = 120.0
-"""If a large topic has partitions without a leader for longer than this, other topics no longer wait for it: elections
-do not take that long."""
+"""Other topics wait at most this long for the partitions of a large topic to get leaders. Elections take less time."""
 
 
 class Capacity:
-    """Used on the controller's leader. `lateness`: how late a node is, in milliseconds; `is_led`: whether a partition
-    has a leader."""
+    """Decides on the controller leader whether and when a large topic may be created.
+
+    `lateness` returns how late a node is, in milliseconds. `is_led` returns whether a partition has a leader.
+    """
 
     def __init__(
         self,
@@ -52,8 +51,8 @@ class Capacity:
         self._until = 0.0
 
     def expect(self, decided: Sequence[Event], before: Mapping[NodeId, Load]) -> Sequence[Event]:
-        """Return `decided` if the nodes can manage it beside their present load, `before`. Raises
-        PreconditionFailed."""
+        """Return `decided` if the nodes can handle it on top of their current load, `before`. Raises PreconditionFailed
+        otherwise."""
         for event in decided:
             if isinstance(event, TopicCreated | PartitionsAdded) and len(event.partitions) > LARGE:
                 more = Counter(replica.node for partition in event.partitions for replica in partition.replicas)
@@ -73,9 +72,11 @@ class Capacity:
             )
 
     async def turn(self, partitions: int, deadline: float) -> None:
-        """Return when a topic with `partitions` partitions may be created. Raises PreconditionFailed if that is after
-        `deadline`: the error is not retriable, because a client that tried again by itself would only wait for
-        longer."""
+        """Wait until a topic with `partitions` partitions may be created.
+
+        Raises PreconditionFailed if that is after `deadline`. The error is not retriable, because an automatic retry
+        would only make the client wait longer.
+        """
         if partitions <= LARGE or not self._electing:
             return
         try:

@@ -1,16 +1,14 @@
-"""The regular upkeep of the cluster by each node: it registers itself, and as the controller's leader fences nodes,
-balances leaders and truncates the metadata log.
+"""Periodic cluster maintenance. Every node registers itself, and the controller leader also fences nodes, balances
+leaders and truncates the metadata log.
 
-**Sessions.** A node holds a session while its frames arrive. Fencing takes a node out of placement and out of the
-targets of leadership transfers. It never stops a group that has its quorum, so fencing by mistake costs balance, never
-data.
+**Sessions.** A node holds a session while its frames arrive. A fenced node gets no new replicas and no leadership
+transfers. Fencing never stops a group that has its quorum, so fencing a node by mistake costs balance, but never data.
 
-**The cluster version** rises at once in a new cluster. After an upgrade it rises only when there was time for a
-downgrade: once it has risen, no node can be put back to a release that understands less. So the version stays for a
-while after the last node was upgraded (``timeouts.downgrade_window_ms``), and then rises by itself, or earlier when an
-operator asks for it. None of this is in the log, because nodes of the previous release would have to read it. Instead,
-each node sends its window with its heartbeats and measures the time itself, whether it leads the controller or not. A
-node that restarts begins to measure anew.
+**The cluster version** rises at once in a new cluster. Once it has risen, no node can be downgraded to a release that
+does not support it. So after an upgrade the version is held for ``timeouts.downgrade_window_ms`` after the last node
+was upgraded. It then rises automatically, or earlier at an operator's request. None of this is in the log, because
+nodes of the previous release would have to read it. Instead, each node sends its window with its heartbeats and
+measures the time itself, whether it leads the controller or not. A restart resets a node's timer.
 """
 
 from __future__ import annotations
@@ -47,7 +45,7 @@ TRANSFER_LEADER = "/raftmq.v1.Cluster/TransferLeader"
 INTERVAL_S = 0.3
 CALL_TIMEOUT_MS = 3_000
 BALANCE_EVERY = 7
-"""In rounds of ``INTERVAL_S``: leaders are moved back every two seconds, a few at a time."""
+"""Every this many rounds, or about every two seconds, a few leaderships move back to their preferred replicas."""
 TRANSFERS_AT_ONCE = 10
 REST_AFTER_TRANSFER_MS = 60_000
 """After a request to move a group's leader, the group is left alone for this long, whatever the result."""
@@ -56,7 +54,7 @@ REST_AFTER_YIELD_MS = 10_000
 
 
 class ControlLoop:
-    """Runs until cancelled. A step that fails is tried again in the next interval: nothing here is urgent."""
+    """Runs the maintenance steps until cancelled. None is urgent, so a failed step is retried in the next round."""
 
     def __init__(
         self,
@@ -77,13 +75,13 @@ class ControlLoop:
         self._sessions: Sessions | None = None
         self._resting: dict[GroupId, int] = {}
         self._balanced: tuple[object, int] = None, 0
-        """The topics, and ``leader_news``, when every partition was last found to have its preferred leader."""
+        """The topics and ``leader_news`` at the last time that every partition had its preferred leader."""
         self._yielded: dict[GroupId, int] = {}
         self._complained: str | None = None
         self._registered_in: MetadataImage | None = None
-        """The image that was found to have the present registration of this node."""
+        """The last image that was found to contain this node's current registration."""
         self.rejection = ""
-        """Why the controller refuses to register this node: the node stays outside until an operator changes that."""
+        """Why the controller rejects this node's registration. The node stays outside until an operator acts."""
         self._mistake = ""
         self.metadata_group = MetadataGroup(
             local_partitions.replicas, clock, lambda replica: self._silence(replica) >= session_timeout_ms
@@ -111,13 +109,13 @@ class ControlLoop:
                 self._mistake = ""
             except RaftmqError as error:
                 self._complain(error)
-            except Exception as mistake:  # noqa: BLE001  it must not leave the node without upkeep for good
+            except Exception as mistake:  # noqa: BLE001  a bug must not stop maintenance permanently
                 self._mistake = f"{type(mistake).__name__}: {mistake}"
                 _log.exception("cluster upkeep failed")
 
     @property
     def trouble(self) -> str:
-        """What keeps this node from its part in the cluster until an operator acts; "" if nothing does."""
+        """The problem that keeps this node out of the cluster until an operator acts, or "" if there is none."""
         if self.rejection:
             return f"this node is refused: {self.rejection}"
         return f"its upkeep fails, and the log says where: {self._mistake}" if self._mistake else ""
@@ -158,8 +156,7 @@ class ControlLoop:
         return self._me.id in self._controller.image.removed
 
     def _leave_bad_disks(self) -> None:
-        """Move leaderships off this node while its disk has too little room or does not keep up: another replica can
-        lead these partitions better."""
+        """Move leaderships off this node while its disk is low on space or too slow."""
         now = self._clock.tick()
         self._yielded = {group: until for group, until in self._yielded.items() if until > now}
         is_short = self._local_partitions.replicas.heartbeats.disk is not DiskLevel.AMPLE
@@ -261,8 +258,10 @@ def registration(config: NodeConfig, disk: ReplicaId, boot: BootCount) -> NodeRe
 
 
 class MetadataGroup:
-    """Changes the members of the metadata group, on the group's leader. ``is_silent``: whether a member has not been
-    heard for the length of a session."""
+    """Changes the membership of the metadata group, on that group's leader.
+
+    `is_silent` returns whether a member has been silent for a whole session timeout.
+    """
 
     def __init__(self, replicas: ReplicaManager, clock: Clock, is_silent: Callable[[ReplicaId], bool]) -> None:
         self.waits = ""
@@ -271,7 +270,7 @@ class MetadataGroup:
         self._clock = clock
         self._is_silent = is_silent
         self._settled: tuple[object, Membership | None] = None, None
-        """Nodes and configuration that were found to agree: while they stay, there is nothing to look at."""
+        """The nodes and the configuration that were last found to agree. Nothing is checked until one changes."""
 
     @property
     def membership(self) -> Membership:
@@ -279,7 +278,7 @@ class MetadataGroup:
         return Membership(frozenset()) if group is None else group.node.membership
 
     def follow(self, image: MetadataImage) -> None:
-        """Take the next step towards what `image` asks for, if there is one and it can be taken now."""
+        """Take the next step towards the membership that `image` requires, if one can be taken now."""
         if self._settled[0] is image.nodes and self._settled[1] is self.membership:
             self.waits = ""
             return
@@ -304,9 +303,9 @@ class MetadataGroup:
 
 
 class Sessions:
-    """Sessions of one term of the controller.
+    """Tracks the sessions of all nodes during one term of the controller leader.
 
-    ``silence(node)``: milliseconds since the node was heard, with the disk that it registered.
+    `silence` returns the milliseconds since a node was last heard with the disk that it registered.
     """
 
     def __init__(self, now: Tick, timeout: int, silence: Callable[[ReplicaId], int]) -> None:
@@ -315,11 +314,14 @@ class Sessions:
         self._silence = silence
         self._since: dict[NodeId, tuple[BootCount, Tick]] = {}
         self._registered: dict[tuple[ReplicaId, BootCount], Tick] = {}
-        """Since when the registration of each process is known here."""
+        """When this leader first saw the registration of each process."""
 
     def observe(self, image: MetadataImage, now: Tick) -> tuple[list[NodeId], list[NodeId]]:
-        """(nodes to fence, nodes to unfence). A new leader waits one timeout before it fences any node, and so long for
-        the first sign of a process that has just registered."""
+        """Return the nodes to fence and the nodes to unfence.
+
+        A new leader waits one timeout before it fences any node. It also waits that long for the first sign of a
+        process that has just registered.
+        """
         fence: list[NodeId] = []
         unfence: list[NodeId] = []
         first = now if self._registered else self._began
@@ -346,7 +348,7 @@ class Sessions:
 
 
 class Upgrade:
-    """Raises the cluster version when its time has come. See the module docstring."""
+    """Raises the cluster version once all nodes support a newer one and the downgrade window has passed."""
 
     def __init__(self, controller: Controller, heartbeats: NodeHeartbeats, window_ms: int) -> None:
         self._controller = controller
@@ -354,12 +356,12 @@ class Upgrade:
         heartbeats.downgrade_window_ms = window_ms
         self._now = Tick(0)
         self._next = 0
-        """The version that all nodes understand, if it is newer than the cluster version; `_since`: since when they
-        do."""
+        """The version that all nodes support, if it is newer than the cluster version. They have done so since
+        `_since`."""
         self._since = Tick(0)
 
     def follow(self, now: Tick) -> None:
-        """Measure the time. Must be called regularly, whether this node leads the controller or not."""
+        """Advance the timer of the downgrade window. Call this regularly on every node, not only on the leader."""
         self._now = now
         if self._controller.image.cluster_version >= features.CLUSTER_VERSION and not self._next:
             return
@@ -386,10 +388,9 @@ class Upgrade:
             await self.finish(version, timeout_ms)
 
     async def finish(self, version: int, timeout_ms: int, *, validate_only: bool = False) -> None:
-        """Have the cluster use `version` from now on, whatever holds it back; does nothing if the cluster uses it
-        already.
+        """Raise the cluster version to `version` now, regardless of any hold. Does nothing if it is in use already.
 
-        Raises as ``decide``: ClusterTooOld if a node does not understand `version`.
+        Raises the errors of ``Controller.decide``, including ClusterTooOld if a node does not support `version`.
         """
 
         def raised(image: MetadataImage) -> list[Event]:

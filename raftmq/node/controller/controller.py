@@ -1,7 +1,8 @@
-"""The metadata group on one node: every node reads its own image, the group's leader decides.
+"""One node's access to the cluster metadata. Every node reads its own image, and the metadata group's leader decides.
 
-A decision is a pure function from the image to events. The events go into group 0 in one entry, and only replaying them
-changes the image, on every node alike. ``decisions`` sees to it that each is made on an image with all those before it.
+A decision is a pure function from the image to events. The events are appended to group 0 in one entry, and only
+replaying them changes the image, in the same way on every node. ``decisions`` ensures that each decision sees the
+results of all earlier ones.
 """
 
 from __future__ import annotations
@@ -57,13 +58,13 @@ CREATE_INTERNAL_TOPIC = {
 IMAGE_VERSION = "raftmq.controller/ImageVersion"
 ENSURE_SECRET = "raftmq.controller/EnsureSecret"  # noqa: S105  the name of a method
 ANSWERED_BY = 0.9
-"""The fraction of its caller's time after which ``create_topic`` answers at the latest."""
+"""``create_topic`` responds at the latest after this fraction of its caller's timeout."""
 ELECTION_ROUNDS = 3
 """The number of election timeouts after which a partition without a leader counts as unavailable."""
 
 
 class Controller:
-    """See the module docstring. ``forward`` reaches the same class on another node, by ``handle``."""
+    """Reads the cluster metadata, makes decisions while this node leads, and sends requests to the leader otherwise."""
 
     def __init__(
         self, config: ClusterConfig, cluster_id: str, local_partitions: LocalPartitions, forward: Forward
@@ -112,18 +113,20 @@ class Controller:
         return replica.machine.image if replica is not None and isinstance(replica.machine, MetadataMachine) else _EMPTY
 
     def is_current(self) -> bool:
-        """Return whether the image is up to date, as far as this node can know: then what the image does not show does
-        not exist, or is new. Otherwise the image is still being replayed, or this node was removed and gets no more
-        updates: what the image does not show may well exist."""
+        """Return whether the image is up to date, as far as this node can know.
+
+        If it is, anything missing from the image does not exist or is brand new. If not, the log is still being
+        replayed, or this node was removed and gets no more updates, so missing things may well exist.
+        """
         return self._replay.is_current() and self._local_partitions.replicas.me not in self.image.removed
 
     def has_read(self) -> bool:
-        """Return whether the image has all that this node knew to be committed when this process began."""
+        """Return whether the image contains everything that this node knew to be committed when the process started."""
         return self._replay.has_read()
 
     def was_current(self) -> bool:
-        """Return whether the image has been current once: it then has at least all that was committed when this process
-        began."""
+        """Return whether the image has been current at least once. It then contains everything that was committed when
+        this process started."""
         return self._replay.was_current()
 
     @property
@@ -138,7 +141,7 @@ class Controller:
         return self._local_partitions.replicas.silence(node)
 
     def wake_waiting(self) -> None:
-        """Wake all callers of ``news`` on this node: something that they may wait for has changed."""
+        """Wake all tasks that wait in ``change``, because the metadata or a leader has changed."""
         self._decisions.wake()
         self._changed.set()
         self._changed = asyncio.Event()
@@ -196,9 +199,9 @@ class Controller:
     async def _set_topic(
         self, name: str, decide: Decide, more: int, timeout_ms: int, validate_only: bool
     ) -> TopicRecord:
-        """`more`: how many partitions `decide` will add."""
+        """Create or alter a topic, and wait for its leaders. `more` is the number of partitions that `decide` adds."""
         loop = asyncio.get_running_loop()
-        # The error that names partitions without a leader must reach the caller before its time is over.
+        # The error that names partitions without a leader must reach the caller before its deadline.
         deadline = loop.time() + ANSWERED_BY * timeout_ms / 1000
 
         def decide_within_capacity(image: MetadataImage) -> Sequence[Event]:
@@ -308,8 +311,7 @@ class Controller:
     # -- requests to the leader --------------------------------------------------------------------------------------
 
     async def ask_leader(self, method: str, request: bytes, timeout_ms: int) -> bytes:
-        """Send a request to the controller's leader, on this node or another, and return the answer. Raises NoLeader if
-        no leader is known."""
+        """Call a peer method on the controller leader, which may be this node. Raises NoLeader if none is known."""
         leader = self.controller()
         if leader is None:
             group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
@@ -327,12 +329,12 @@ class Controller:
         await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.CONSUMER_GROUPS], b"", timeout_ms)
 
     async def ensure_transactions_topic(self, timeout_ms: int) -> None:
-        """Raises ClusterTooOld, too."""
+        """Create the internal topic for transactions if needed. Raises ClusterTooOld if nodes lack support for it."""
         await self.call_with_retries(CREATE_INTERNAL_TOPIC[TopicKind.TRANSACTIONS], b"", timeout_ms)
 
     async def catch_up(self, timeout_ms: int) -> bool:
-        """Return True when the image has all that was decided before this call; False when `timeout_ms` are over, or no
-        leader can be asked. Never raises."""
+        """Wait until the image contains all decisions made before this call, and return True. Return False after
+        `timeout_ms`, or if no leader can be reached. Never raises."""
         with suppress(RaftmqError, TimeoutError):
             async with asyncio.timeout(timeout_ms / 1000):
                 newest = int.from_bytes(await self.ask_leader(IMAGE_VERSION, b"", timeout_ms), "big")
@@ -342,8 +344,8 @@ class Controller:
         return False
 
     async def ensure_secret(self, timeout_ms: int) -> None:
-        """Have the cluster's secret made if there is none, and return when this node knows it. Raises NoLeader,
-        ClusterTooOld, DeadlineExceeded."""
+        """Create the cluster's secret if there is none, and wait until this node knows it. Raises NoLeader,
+        ClusterTooOld or DeadlineExceeded."""
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 if not self.image.users.secret:
@@ -354,8 +356,10 @@ class Controller:
             raise too_late() from None
 
     async def call_with_retries(self, method: str, request: bytes, timeout_ms: int) -> bytes:
-        """Send a request to the controller's leader, again and again while there is no leader: an election takes a
-        second or two. If nodes are missing, raise the error at once: they take longer."""
+        """Call a peer method on the controller leader, and retry during an election, which takes a second or two.
+
+        NotEnoughReplicas is raised at once, because missing nodes take longer to come back.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_ms / 1000
         while True:

@@ -1,14 +1,14 @@
-"""Makes the decisions of the controller's leader, one after the other; those that come together share an entry.
+"""Serializes the decisions of the controller leader, and batches concurrent ones into one log entry.
 
     arrive   a   b c d            e f
     entries  [a]─────committed──>[b c d]──committed──>[e f]
 
-A decision is made only when this node has applied its whole log, on that image with the events of the decisions before
-it in the same entry. So none is ever made on an image that lacks an earlier decision, not even if that one timed out
-and is committed later; and an entry is applied whole or not at all, so none counts without those that it relied on.
+A decision is made only when this node has applied its whole log. It sees that image plus the events of the decisions
+before it in the same entry. So no decision misses an earlier one, even if the earlier one timed out and is committed
+later. An entry is applied atomically, so no decision takes effect without those that it relied on.
 
-That holds for refusals, too, and for decisions that find nothing to do: behind events that are not committed yet they
-are answered when these are. If that fails, they are made anew.
+The same holds for decisions that fail or find nothing to do. If they follow uncommitted events, their callers wait
+until these events are committed. If the commit fails, the decisions are made again.
 """
 
 from __future__ import annotations
@@ -31,12 +31,13 @@ from raftmq.node.replica.replica import Replica
 
 Decide = Callable[[MetadataImage], Sequence[Event]]
 Replay = Callable[[MetadataImage, Sequence[Event]], tuple[Sequence[Event], MetadataImage]]
-"""Returns what is to be proposed for a decision's events, and the image after that. Raises if they cannot be."""
+"""A function that returns the events to propose for a decision, and the resulting image. It raises if they are
+invalid."""
 
 AT_ONCE = 100
-"""Decisions in one entry: making them, and replaying them, keeps a node from everything else."""
+"""The maximum number of decisions in one entry. Making and replaying them blocks the event loop."""
 ENOUGH_BYTES = 256 * 1024
-"""An entry of this size takes no further decision."""
+"""No further decision is added to an entry of this size."""
 
 
 @dataclass(slots=True, eq=False)
@@ -45,11 +46,11 @@ class _Request:
     answer: asyncio.Future[Sequence[Event]]
     outcome: Sequence[Event] | Exception = ()
     is_proposed: bool = False
-    """Events of its own are in the log."""
+    """Whether this decision has events of its own in the log."""
 
     def settle(self) -> None:
         if self.answer.done():
-            return  # its caller has gone
+            return  # the caller no longer waits
         if isinstance(self.outcome, Exception):
             self.answer.set_exception(self.outcome)
         else:
@@ -57,7 +58,7 @@ class _Request:
 
 
 class Decisions:
-    """``wake`` must be called whenever the controller's group has made progress, or has another leader."""
+    """The queue of pending decisions. Call ``wake`` whenever the metadata group makes progress or changes leader."""
 
     def __init__(self, local_partitions: LocalPartitions, replay: Replay) -> None:
         self._local_partitions = local_partitions
@@ -66,7 +67,7 @@ class Decisions:
         self._is_due = False
 
     async def make(self, decide: Decide, timeout_ms: int) -> Sequence[Event]:
-        """See ``Controller.decide``."""
+        """Queue a decision, and return its events once they are applied. See ``Controller.decide``."""
         request = _Request(decide, asyncio.get_running_loop().create_future())
         self._waiting.append(request)
         self._go_on()
@@ -80,13 +81,14 @@ class Decisions:
             raise too_late() from None
 
     def wake(self) -> None:
-        """May be called in the middle of a round of the replicas: nothing is proposed before that is over."""
+        """Schedule the pending decisions. This is safe during a round of the replicas, as it proposes only
+        afterwards."""
         if self._waiting and not self._is_due:
             self._is_due = True
             asyncio.get_running_loop().call_soon(self._go_on)
 
     def _go_on(self) -> None:
-        """Make the decisions that wait, if they can be made now."""
+        """Make the pending decisions, if that is possible now."""
         self._is_due = False
         while self._waiting:
             group = self._local_partitions.replicas.group(CONTROLLER_GROUP)
@@ -117,9 +119,9 @@ class Decisions:
                 if request.outcome:
                     # An event that does not fit must fail its caller here, and not halt every node.
                     fitting, after = self._replay(image, request.outcome)
-                    body += events.encode(fitting)  # messages of protobuf in a row are one, with the events of all
+                    body += events.encode(fitting)  # concatenated protobuf messages merge into one
                     image, request.is_proposed = after.at(LogIndex(replica.node.last_index + 1)), True
-            except Exception as error:  # noqa: BLE001  it is its caller's
+            except Exception as error:  # noqa: BLE001  the caller gets the error
                 request.outcome = error
             if body:
                 made.append(request)
@@ -133,7 +135,7 @@ class Decisions:
                 self._ended(made, rejection)
 
     def _ended(self, made: Sequence[_Request], answer: object) -> None:
-        """The entry of these decisions was applied, or `answer` says why that is not known."""
+        """Complete the decisions of one entry. `answer` is an error if the entry is not known to be applied."""
         if isinstance(answer, RaftmqError):
             self._waiting.extendleft(request for request in reversed(made) if not request.is_proposed)
             made = [request for request in made if request.is_proposed]

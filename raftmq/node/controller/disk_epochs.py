@@ -1,5 +1,4 @@
-"""Notices that this disk was restored from an older copy of itself: a machine set back to a snapshot, or a directory
-from a backup.
+"""Detects that this disk was rolled back to an older copy of itself, such as a VM snapshot or a directory backup.
 
 Such a disk is intact, but has forgotten what it acknowledged and voted since the copy was made. If it voted all the
 same, a majority could elect a leader that lacks acknowledged records. The tail marker does not notice, because it was
@@ -23,9 +22,9 @@ This rests on three rules:
   will show.
 
 Two kinds of copies are not noticed: a copy that is younger than the last epoch that was shown, and a copy that meets
-only nodes that were away ever since it was made. No remaining node then knows a later state.
+only nodes that have been down ever since it was made. No remaining node then knows a later state.
 
-**What such a disk does then**, without asking an operator. It has forgotten up to which term it voted and acknowledged,
+**Such a disk recovers automatically.** It has forgotten up to which term it voted and acknowledged,
 in every group. Each forgotten vote and acknowledgement involved another node, as the candidate or the leader, and that
 node remembers the term. So the disk takes part in nothing until every other node of the cluster has reported its newest
 term. Then the disk raises its own terms above all of them, and is *suspect* (``storage/suspicion``): it votes in a
@@ -64,24 +63,26 @@ RENEW_S = 600.0
 ANSWER_WITHIN_MS = 500
 RETRY_S = 0.1
 FRAMES_HELD_MAX = 1_000
-"""Frames held for each node until it has witnessed an epoch. Further frames are dropped: Raft copes with lost
-frames."""
+"""At most this many frames of a node are buffered until it has witnessed an epoch. Further frames are dropped, which
+Raft tolerates."""
 
 
 class HistoryLost(Exception):
-    """This disk is an older copy of itself. The disk has a row that says so: the node has to start anew."""
+    """This disk is an older copy of itself. That is now recorded on the disk, and the node has to restart."""
 
 
 Write = Callable[[PutNode, Callable[[], None]], None]
-"""Writes a row of the ``node`` family, and calls the function once the row is durable."""
+"""A function that writes a row of the ``node`` family, and runs the callback once the row is durable."""
 
 
 @frozen
 class Epoch:
+    """Marks one point in the history of a disk, with an increasing number and a random token."""
+
     number: int
     token: int
     boot_count: BootCount
-    """Of the process that drew the epoch."""
+    """The boot count of the process that drew the epoch."""
 
 
 @frozen
@@ -134,7 +135,7 @@ class EpochsRow:
 class DiskEpochs:
     """Shows this disk's epochs to the other nodes, and witnesses the epochs of their disks.
 
-    ``deliver`` takes the frames of a node that has witnessed an epoch.
+    `deliver` receives the frames of nodes that have witnessed an epoch.
     """
 
     def __init__(
@@ -146,7 +147,7 @@ class DiskEpochs:
         deliver: Callable[[PeerInfo, Frame], None],
         entropy: Callable[[int], bytes],
     ) -> None:
-        """Raises StorageError."""
+        """Load the stored epochs. Raises StorageError."""
         self._me = me
         self._boot = store.identity.boot_count
         self._row = EpochsRow.decode(store.node_value(EPOCHS_KEY))
@@ -259,7 +260,7 @@ class DiskEpochs:
     # -- the witness -------------------------------------------------------------------------------------------------
 
     async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
-        """Answer ``WITNESS_EPOCH``. Raises RaftmqError."""
+        """Witness an epoch of another disk, or report that the disk was rolled back. Raises RaftmqError."""
         try:
             message = peer_pb2.WitnessEpochRequest.FromString(request)
         except DecodeError:
@@ -313,7 +314,7 @@ such terms: a majority must have granted a pre-vote before each."""
 
 
 def lost_history(store: Store) -> str | None:
-    """Return why this disk may take no part as it is, or None if it may take part. Raises StorageError."""
+    """Return why this disk must not take part in the cluster as it is, or None if it may. Raises StorageError."""
     try:
         row = storage_pb2.LostHistoryRow.FromString(store.node_value(LOST_HISTORY_KEY) or b"")
     except DecodeError as error:
@@ -322,13 +323,17 @@ def lost_history(store: Store) -> str | None:
 
 
 async def regain(
-    config: NodeConfig, formation: Formation, me: ReplicaId, store: Store, identify: Identify,
+    config: NodeConfig,
+    formation: Formation,
+    me: ReplicaId,
+    store: Store,
+    identify: Identify,
     waiting: Callable[[str], None],
-) -> None:  # fmt: skip
-    """Return once `store` is durably suspect, with its term and boot count above all that it forgot. Then the store has
-    to be opened anew.
+) -> None:
+    """Durably mark `store` as suspect, with a term and boot count above all that it has forgotten. The caller must
+    reopen the store afterwards.
 
-    ``waiting`` is called with the reason for which this waits, whenever the reason changes.
+    This waits for all other nodes. `waiting` is called with the reason for the wait whenever the reason changes.
     """
     request = formation.question(config.cluster.cluster, me, config.peer_address.host, config.peer_address.port)
     request.lost_history = True

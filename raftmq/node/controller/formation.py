@@ -47,14 +47,14 @@ FORMATION_KEY = "formation"
 
 @frozen
 class Formation:
-    """The cluster that this node belongs to."""
+    """Identifies the cluster that this node belongs to."""
 
     cluster_id: str
     seed_digest: bytes
     voters: tuple[ReplicaId, ...]
     """The initial voters, with the disks that they had then; sorted."""
     restored_ms: int = 0
-    """When the cluster was restored from a backup, in milliseconds since the Unix epoch; 0: it was not."""
+    """When the cluster was restored from a backup, in milliseconds since the Unix epoch, or 0 if it was not."""
 
     def encode(self) -> bytes:
         return self.answer(ReplicaId(NodeId(0), StoreId(0))).SerializeToString(deterministic=True)
@@ -68,14 +68,13 @@ class Formation:
         return cluster_id_of(cluster_name, self.seed_digest, self.voters) == self.cluster_id
 
     def question(self, cluster_name: str, me: ReplicaId, host: str, port: int) -> peer_pb2.IdentifyRequest:
-        """Return the request with which a node of this cluster asks other nodes who they are. They reach it at `host`
-        and `port`."""
+        """Return the ``Identify`` request of a member of this cluster, which is reachable at `host` and `port`."""
         request = question(cluster_name, me, self.seed_digest)
         request.at.CopyFrom(peer_pb2.NodeAddress(node=me.node, peer_host=host, peer_port=port))
         return request
 
     def answer(self, me: ReplicaId, **more: Any) -> peer_pb2.IdentifyResponse:
-        """Return this node's answer to ``Identify``, with `more` fields of it."""
+        """Return this node's ``Identify`` response, with the additional fields in `more`."""
         return peer_pb2.IdentifyResponse(
             me=to_fields(me),
             cluster_id=self.cluster_id,
@@ -92,13 +91,13 @@ class Formation:
 
 
 def question(cluster_name: str, me: ReplicaId, seed_digest: bytes = b"") -> peer_pb2.IdentifyRequest:
-    """Return the request with which `me` asks other nodes who they are."""
+    """Return the ``Identify`` request that `me` sends to other nodes."""
     asking: Any = {"from": to_fields(me)}  # a keyword in Python
     return peer_pb2.IdentifyRequest(cluster_name=cluster_name, seed_digest=seed_digest, **asking)
 
 
 def empty_answer(me: ReplicaId, seed_digest: bytes) -> peer_pb2.IdentifyResponse:
-    """Return the answer to ``Identify`` of a node that belongs to no cluster yet."""
+    """Return the ``Identify`` response of a node that belongs to no cluster yet."""
     return peer_pb2.IdentifyResponse(me=to_fields(me), seed_digest=seed_digest)
 
 
@@ -117,12 +116,13 @@ def decide(
     voters: tuple[NodeId, ...],
     answers: Mapping[NodeId, peer_pb2.IdentifyResponse | None],
 ) -> Formation | str:
-    """Decide from the answers of the other nodes which cluster an empty node belongs to, or return the reason why it
-    belongs to none yet.
+    """Return the cluster that an empty node belongs to, or the reason why it belongs to none yet.
 
-    ``voters``: the initial voters of the seed. ``answers``: by node, without this node; None or absent: no answer.
-    Pure. A formation that no node reports must result from two rounds of questions, one after the other. The caller
-    sees to that, and writes a formation to disk before it acts on it.
+    `voters` are the initial voters of the seed. `answers` has the response of each other node; it is None or absent if
+    the node did not respond.
+
+    This function is pure. A formation that no node reports must result from two consecutive rounds of requests. The
+    caller ensures that, and writes a formation to disk before it acts on it.
     """
     known = [(node, answer) for node, answer in sorted(answers.items()) if answer is not None and answer.cluster_id]
     if known:
@@ -179,7 +179,7 @@ def _adopt(
             return f"{known_as}: {_way_in(me.node, [answer for _, answer, _ in known])}"
     ids = sorted({formation.cluster_id for _, _, formation in known})
     if len(ids) > 1:
-        return f"the nodes belong to different clusters ({', '.join(ids)}): all but one must be started anew"
+        return f"the nodes belong to different clusters ({', '.join(ids)}): all but one must be set up again"
     # This node never was an initial voter, so nothing depends on earlier answers of its disk: it joins as a learner,
     # and the controller admits it.
     return known[0][2]
@@ -194,7 +194,7 @@ def _way_in(me: NodeId, answers: Sequence[peer_pb2.IdentifyResponse]) -> str:
     if any(answer.has_controller for answer in answers):
         return f"{why} run {repair}"
     return (
-        f"{why}, once the cluster has a leader, run {repair}. It has none now: start the nodes that are away, with the "
+        f"{why}, once the cluster has a leader, run {repair}. It has none now: start the nodes that are down, with the "
         "disks that they had. If most disks are lost for good, 'raftmq cluster recover' shows how to go on without them"
     )
 
@@ -211,7 +211,8 @@ PAUSE_S = 0.2
 ANSWER_WITHIN_S = 1.0
 
 Identify = Callable[[str, int, peer_pb2.IdentifyRequest, float], Awaitable[peer_pb2.IdentifyResponse]]
-"""(host, port, request, timeout in seconds) -> answer. Raises RaftmqError if there is no answer."""
+"""A function that sends ``Identify`` to a host and port, with a timeout in seconds. It raises RaftmqError if there is
+no response."""
 
 
 def known_formation(store: Store, name: str) -> Formation | None:
@@ -282,8 +283,8 @@ async def ask_all(
     request: peer_pb2.IdentifyRequest,
     within_s: float = ANSWER_WITHIN_S,
 ) -> dict[Name, peer_pb2.IdentifyResponse | None]:
-    """Ask at all these addresses at once which node is there. None: the node is down or cut off, and should be asked
-    again shortly."""
+    """Send ``Identify`` to all `addresses` concurrently. The result is None for a node that is down or unreachable; try
+    it again shortly."""
 
     async def ask(host: str, port: int) -> peer_pb2.IdentifyResponse | None:
         try:

@@ -1,4 +1,4 @@
-"""What nodes measure of the replicas that they hold, and how the controller's leader asks them for it."""
+"""Measures the size and traffic of the replicas on each node, and collects the results on the controller leader."""
 
 from __future__ import annotations
 
@@ -22,11 +22,14 @@ _log = structlog.get_logger(__name__)
 MEASURE_NODE = "raftmq.controller/MeasureNode"
 ASK_WITHIN_MS = 2_000
 UPTIME_LEAST_S = 600
-"""Traffic is counted since a process began. The average over a shorter time would say little."""
+"""Traffic is averaged over the uptime of the process, but over at least this long, as a shorter average says little."""
 
 
 class LoadMeter:
-    """`free_bytes`: the free space on this node's disk; 0: not known yet."""
+    """Reports this node's load, and collects that of all nodes.
+
+    `free_bytes` returns the free space on this node's disk, or 0 if it is not known yet.
+    """
 
     def __init__(
         self, local_partitions: LocalPartitions, forward: Forward, clock: Clock, free_bytes: Callable[[], int]
@@ -39,7 +42,7 @@ class LoadMeter:
         self.peer_methods = PeerMethods({MEASURE_NODE: self.handle})
 
     async def handle(self, _request: bytes, _timeout_ms: int) -> bytes:
-        """Answer the controller's leader."""
+        """Report the free disk space, and the size and traffic of each local replica."""
         traffic, uptime_s = self._local_partitions.traffic, (self._clock.tick() - self._began) // 1000
         answer = peer_pb2.MeasureNodeResponse(free_bytes=self._free_bytes())
         for group_id, replica in sorted(self._local_partitions.replicas.groups.items()):
@@ -49,7 +52,7 @@ class LoadMeter:
         return answer.SerializeToString()
 
     async def survey(self, image: MetadataImage) -> Measurements:
-        """Ask all nodes that are live. Nodes that do not answer, or run a release that cannot, are left out."""
+        """Collect the measurements of all live nodes, except those that do not respond or run too old a release."""
         live = [number for number, node in sorted(image.nodes.items()) if not node.fenced]
         answers = dict(zip(live, await asyncio.gather(*map(self._ask, live)), strict=True))
         size, traffic = dict[GroupId, int](), Counter[GroupId]()

@@ -1,12 +1,12 @@
-"""Drives operations (``metadata.operations``) to their end, as the controller's leader: moves replicas, step by step.
+"""Runs cluster operations (``metadata.operations``) on the controller leader, by moving replicas step by step.
 
-    learner added ──> caught up ──> both sets decide (joint) ──> the new one alone ──> done
+    learner added ──> caught up ──> joint consensus ──> new configuration alone ──> done
 
-Before each step, the driver asks the group's leader how far the previous step has come: another node may have driven
-it.
+Before each step, the driver asks the group's leader how far the previous step has come, because another node may have
+driven it.
 
-Replicas of partitions that were recovered without a majority get their votes back by the same steps. Disks that were
-given up are replaced by ``repair-node``, which moves their vacant seats as it moves any replica.
+The same steps restore the votes of replicas whose partitions were recovered without a majority. Disks that were given
+up are replaced by ``repair-node``, which moves their vacant seats as it moves any replica.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ IDENTIFY_WITHIN_S = 2.0
 
 
 class Operations:
-    """Each node has one instance, which acts while its node leads the controller. ``run`` returns when cancelled."""
+    """Starts, tracks and drives cluster operations. Every node has an instance, which acts while the node leads the
+    controller."""
 
     def __init__(
         self,
@@ -77,8 +78,10 @@ class Operations:
     async def add_node(
         self, node: NodeId, peer_host: str, peer_port: int, timeout_ms: int, *, validate_only: bool = False
     ) -> OperationRecord:
-        """Without an address, a node that was drained is taken back. Raises as ``operations.add_node``, and
-        PreconditionFailed if the node does not answer."""
+        """Start adding a node. Without an address, a drained node is put back into service.
+
+        Raises the errors of ``operations.add_node``, and PreconditionFailed if the node does not respond.
+        """
         known = self._controller.image.nodes.get(node)
         if not peer_host and not peer_port and known is not None:
             peer_host, peer_port = known.peer_host, known.peer_port
@@ -115,7 +118,10 @@ class Operations:
         return await self._begin(decide, timeout_ms, validate_only)
 
     async def repair_node(self, node: NodeId, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
-        """Raises as ``operations.repair_node``, and PreconditionFailed if the node does not answer."""
+        """Start rebuilding a node's replicas on its new disk.
+
+        Raises the errors of ``operations.repair_node``, and PreconditionFailed if the node does not respond.
+        """
         image = self._controller.image
         known = image.nodes.get(node)
         # If the node is unknown, ``operations.repair_node`` raises the error.
@@ -130,8 +136,10 @@ class Operations:
         )
 
     async def balance(self, timeout_ms: int, *, validate_only: bool = False) -> OperationRecord:
-        """Where nothing is to be moved, no operation begins: the returned one has no id, and is done. Raises
-        PreconditionFailed if a balance is under way."""
+        """Start a balance. If nothing needs to move, return a finished operation without an id instead.
+
+        Raises PreconditionFailed if a balance is already in progress.
+        """
         self._controller.preview(lambda image: operations.balance(image, 0, 0))
         image, now = self._controller.image, self._clock.wall_ms()
         plan, measured = await self._balancing.plan(image)
@@ -150,7 +158,7 @@ class Operations:
         return self._controller.image.operations[operation]
 
     def get(self, operation: int) -> OperationRecord:
-        """Raises UnknownOperation."""
+        """Return the operation with this id. Raises UnknownOperation."""
         known = self._controller.image.operations.get(operation)
         if known is None:
             raise UnknownOperation(f"there is no operation {operation}", field="operation_id")
@@ -244,7 +252,7 @@ class Operations:
                 await self._round()
             except RaftmqError as error:
                 _log.info("operations wait", reason=error.reason, detail=error.message)
-            except Exception:  # noqa: BLE001  a mistake here must not leave operations undriven for good
+            except Exception:  # noqa: BLE001  a bug must not stop the driver permanently
                 _log.exception("driving operations failed")
 
     async def _round(self) -> None:
@@ -304,8 +312,11 @@ class Operations:
         return ""
 
     async def _move(self, image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> str:
-        """Take the next step of a move in one group, and return what the move waits for. A move to a lost disk would
-        never end: it is taken back, and begun anew with another disk if its operation still needs it."""
+        """Take the next step of a move in one group, and return what the move is waiting for.
+
+        A move to a lost disk would never end. It is rolled back, and restarted with another disk if its operation still
+        needs it.
+        """
         found = await self._groups.configuration(partition.group, CALL_TIMEOUT_MS)
         after = taken(partition.replicas_after)
         if operation.state is OperationState.CANCELLING or _is_lost(image, operation, partition):
@@ -328,19 +339,19 @@ class Operations:
         members = self._metadata_group.membership
         node, waits = operation.node, self._metadata_group.waits
         known = image.nodes.get(node)
-        is_stranger = known is not None and not is_vacant(known.id) and known.id not in members.all
+        is_non_member = known is not None and not is_vacant(known.id) and known.id not in members.all
         if operation.kind is OperationKind.ADD_NODE:
             if known is None or known.id != operation.replica:
                 return f"node {node} has yet to register: it must be up, and reach this cluster"
-            return waits if is_stranger else ""
+            return waits if is_non_member else ""
         if operation.kind is OperationKind.DRAIN_NODE:
             if any(voter.node == node for voter in members.all_voters):
                 return waits or f"node {node} still votes on the metadata"
             # A node that has given up its vote is no member of the group for a moment. If it were removed from the
             # cluster then, it would never learn of that.
-            return f"node {node} goes on learning the metadata" if is_stranger else ""
+            return f"node {node} goes on learning the metadata" if is_non_member else ""
         stale = {replica for replica in members.all if replica.node == node and not image.admits(replica)}
-        if is_stranger:
+        if is_non_member:
             return f"node {node} has yet to learn the metadata"
         return waits or ("the controller's group forgets the old disk" if stale else "")
 
@@ -369,7 +380,7 @@ class Operations:
 
 @frozen
 class DryRunOperation(OperationRecord):
-    """An operation that was only checked, and has not begun."""
+    """An operation that was validated but not started."""
 
     outlook: Outlook | None = None
 
@@ -381,7 +392,7 @@ def _checked(operation: OperationRecord, foreseen: Outlook) -> DryRunOperation:
 
 
 def _balanced(plan: BalancePlan, wall_ms: int) -> OperationRecord:
-    """The balance of a cluster in which nothing is to be moved."""
+    """Return the result of balancing a cluster in which nothing needs to move."""
     why = "all nodes have their share"
     if plan.unmoved:
         why += f"; left out: {plan.unmoved} partitions with replicas that are not in sync, or are being moved"
@@ -392,8 +403,8 @@ def _balanced(plan: BalancePlan, wall_ms: int) -> OperationRecord:
 
 
 def _is_lost(image: MetadataImage, operation: OperationRecord, partition: PartitionRecord) -> bool:
-    """Return whether the current move leads to a disk that was replaced, or to a node that was removed. A balance also
-    gives up nodes that are away or drained: others can take the replica."""
+    """Return whether the current move targets a replaced disk or a removed node. A balance also abandons target nodes
+    that are down or drained, since other nodes can take the replica."""
     if partition.move is None:
         return False
     known = image.nodes.get(partition.move.target.node)
@@ -421,8 +432,11 @@ def _settled(
 
 @frozen
 class Step:
-    """``target``: the configuration to propose now. ``arrived``: no step is left. Otherwise ``waits`` says what the
-    move waits for."""
+    """The next step of a membership change.
+
+    ``target`` is the configuration to propose now, and ``arrived`` is true when no step is left. Otherwise ``waits``
+    says what the move is waiting for.
+    """
 
     target: Membership | None = None
     arrived: bool = False
@@ -461,8 +475,8 @@ AT_ONCE = 10
 
 
 class VoterRestorer:
-    """Gives the replicas of recovered partitions their votes back. Each node has one instance, which acts while its
-    node leads the controller. ``run`` returns when cancelled."""
+    """Promotes the surviving replicas of recovered partitions back to voters. Every node has an instance, which acts
+    while the node leads the controller."""
 
     def __init__(self, controller: Controller, local_partitions: LocalPartitions, groups: RaftGroupAdmin) -> None:
         self._controller = controller
@@ -470,9 +484,9 @@ class VoterRestorer:
         self._groups = groups
         self._looked_at: MetadataImage | None = None
         self._vacant: dict[GroupId, PartitionRecord] = {}
-        """Partitions of that image with vacant seats."""
+        """The partitions in `_looked_at` that have vacant seats."""
         self._short: dict[GroupId, PartitionRecord] = {}
-        """Those of them whose other replicas may not have their votes yet."""
+        """The partitions in `_vacant` whose other replicas may not be voters yet."""
 
     async def run(self) -> None:
         while True:
@@ -503,7 +517,7 @@ class VoterRestorer:
         await asyncio.gather(*(self._step(partition) for _, partition in sorted(self._short.items())[:AT_ONCE]))
 
     def _follow(self, image: MetadataImage) -> None:
-        """Looks at the topics that have changed, not at all."""
+        """Update the partitions with vacant seats. Only the topics that have changed are examined."""
         if self._looked_at is None:
             self._vacant = {}
         for old, new in differences({} if self._looked_at is None else self._looked_at.topics, image.topics):

@@ -1,5 +1,4 @@
-"""Decides at which address this node dials each other node, and finds nodes that joined or moved while this node heard
-nothing of it.
+"""Chooses the address at which each peer is dialled, and discovers peers that joined or moved unnoticed.
 
 A node may have several addresses: the address that it registered, the address in this node's file, and the address that
 it reports when it asks other nodes because it hears of no leader. When machines move, some of these addresses are old,
@@ -8,12 +7,12 @@ other addresses when it does not answer there. A wrong address does no harm: a s
 the node and the cluster. If ``peer_overrides`` of the file has an address for a node, the node is dialled at no other
 address: experiments put a proxy there.
 
-A node dials, and listens to, the nodes in its own metadata. A node that was away while another node joined does not
+A node dials, and listens to, the nodes in its own metadata. A node that was down while another node joined does not
 know the new node. If the new node leads the controller now, it cannot send the metadata either: its frames are dropped
-as those of a stranger. So a node that hears of no controller asks the nodes that it knows which other nodes there are,
-and sends them its own address. From their answers it takes addresses to dial and node numbers to listen to, nothing
-else: which disk has a vote is in the log alone (section 6 of the Raft paper: servers take messages of leaders that
-their own configuration does not name).
+as those of an unknown peer. So a node that hears of no controller asks the nodes that it knows which other nodes there
+are, and sends them its own address. From their answers it takes addresses to dial and node numbers to listen to,
+nothing else: which disk has a vote is in the log alone (section 6 of the Raft paper: servers take messages of leaders
+that their own configuration does not name).
 """
 
 from __future__ import annotations
@@ -34,11 +33,12 @@ from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.formation import Identify, ask_all
 
 Address = tuple[str, int]
-"""Host and port for other nodes."""
+"""The host and port of a node's peer listener."""
 
 
 class PeerAddresses:
-    """``dialled`` has an address for each node in the metadata or the file, except this node."""
+    """Keeps the known addresses of all peers. ``dialled`` has the one in use for each other node in the metadata or the
+    configuration file."""
 
     def __init__(self, config: NodeConfig) -> None:
         self.dialled: dict[NodeId, Address] = {}
@@ -93,8 +93,8 @@ class PeerAddresses:
         return tuple(dict.fromkeys(found))
 
     def report(self, node: NodeId, host: str, port: int, unreached: Collection[NodeId]) -> None:
-        """Note an address that was reported for `node`. It is ignored if `node` is unknown or is reached, or if `host`
-        and `port` are no valid address."""
+        """Record an address that was reported for `node`. It is ignored if `node` is unknown or connected, or if the
+        address is invalid."""
         if node not in self.dialled or node not in unreached:
             return
         try:
@@ -121,8 +121,8 @@ Answers = Mapping[Place, peer_pb2.IdentifyResponse | None]
 
 INTERVAL_S = 1.0
 LOOKS_BEFORE_ASKING = 2
-"""After so many intervals without a controller, this node asks the others. With the timeouts of most clusters, an
-election is over long before."""
+"""After this many intervals without a controller leader, this node queries the others. With the timeouts of most
+clusters, an election is over long before."""
 
 REMEDY = (
     "start the nodes that are down. If one has moved, write its new address into cluster.yml (host and peer_port, or "
@@ -132,7 +132,10 @@ REMEDY = (
 
 
 class PeerDiscovery:
-    """``addresses`` has the nodes that other nodes have reported and that this node's metadata does not have."""
+    """Finds peers that have joined or moved, by querying the known nodes.
+
+    ``addresses`` has the nodes that others have reported and that are missing from this node's metadata.
+    """
 
     def __init__(
         self,
@@ -144,13 +147,14 @@ class PeerDiscovery:
         has_controller: Callable[[], bool],
         heard: Callable[[], None],
     ) -> None:
-        """`unreached`: nodes to which no stream is open. `heard` is called when an address has changed."""
+        """`unreached` returns the nodes to which no stream is open. `heard` is called when an address has changed."""
         self.addresses: dict[NodeId, tuple[str, int]] = {}
         self.members: frozenset[NodeId] = frozenset()
-        """While there is no controller: the nodes that belong to the cluster by the word of others. Those that this
-        node takes for removed are not asked."""
+        """The cluster's members as other nodes report them, while there is no controller leader. Reports of nodes that
+        this node considers removed are ignored."""
         self.missing = ""
-        """While there is no controller: which nodes do not answer, at which addresses, and what the operator can do."""
+        """While there is no controller leader, this says which nodes do not respond, at which addresses, and what the
+        operator can do."""
         self._cluster_id = cluster_id
         self._request = request
         self._identify = identify
@@ -160,7 +164,7 @@ class PeerDiscovery:
         self._heard = heard
 
     async def run(self) -> None:
-        """Look once a second whether there is a controller and all nodes are reached, until cancelled."""
+        """Check once a second that there is a controller leader and that all nodes are connected, until cancelled."""
         alone = 0
         while True:
             await next_turn(INTERVAL_S)

@@ -1,4 +1,4 @@
-"""Producer ids on one node: blocks come from the controller's leader, single ids from the node's own block."""
+"""Allocates producer ids. Each node gets blocks of ids from the controller leader, and hands them out locally."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ class ProducerIds:
         self._allocating = asyncio.Lock()
 
     async def allocate(self, count: int, timeout_ms: int) -> int:
-        """Return the first of `count` consecutive ids, from this node's block or from a new block. Raises as
-        ``call_with_retries``."""
+        """Return the first of `count` consecutive ids, from this node's block or from a new one. Raises the errors of
+        ``Controller.call_with_retries``."""
         assert 0 < count <= nodes.PRODUCER_ID_BLOCK
         async with self._allocating:
             block = self._block
@@ -42,16 +42,16 @@ class ProducerIds:
             return block[0]
 
     async def stock(self, timeout_ms: int) -> None:
-        """Get a new block when a tenth of the present block is left, so that producers can begin while the controller
-        has no quorum. Raises as ``ask_leader``."""
+        """Prefetch a block when a tenth of the current one is left, so that producers can start while the controller
+        has no quorum. Raises the errors of ``Controller.ask_leader``."""
         if len(self._block) <= nodes.PRODUCER_ID_BLOCK // 10:
             block = _ids(await self._controller.ask_leader(ALLOCATE_PRODUCER_IDS, self._request(), timeout_ms))
             if len(block) > len(self._block):
                 self._block = block
 
     async def handle(self, request: bytes, timeout_ms: int) -> bytes:
-        """Allocate a block to another node. Works on the controller's leader only. Raises as ``decide``, and
-        NotReady."""
+        """Allocate a block to a node, on the controller leader. Raises NotReady and the errors of
+        ``Controller.decide``."""
         node = NodeId(storage_pb2.ProducerIdsAllocated.FromString(request).node)
         if node not in self._controller.image.nodes:
             raise NotReady(f"node {node} has yet to register: try again")

@@ -1,4 +1,4 @@
-"""Queue groups on one node: the controller's leader decides, every node knows the outcome from its own image."""
+"""Creates, changes and deletes queue groups. The controller leader decides, and each node reads its own image."""
 
 from __future__ import annotations
 
@@ -37,14 +37,15 @@ class QueueGroups:
         )
 
     async def set(self, request: SetQueueGroup, timeout_ms: int, *, validate_only: bool = False) -> QueueGroupRecord:
-        """Create or change a group, and return the new state. Raises as ``decide``, and if `wish` is invalid."""
+        """Create or change a group, and return its new state. Raises the errors of ``Controller.decide``, or a
+        validation error."""
         if validate_only:
             return _found(self._controller.preview(lambda image: queue_groups.set_group(image, request)), request)
         await self._controller.decide(lambda image: queue_groups.set_group(image, request), timeout_ms)
         return _found(self._controller.image, request)
 
     async def delete(self, topic: str, name: str, timeout_ms: int) -> None:
-        """Raises as ``decide``, UnknownTopic, UnknownQueueGroup."""
+        """Delete a group. Raises UnknownTopic, UnknownQueueGroup and the errors of ``Controller.decide``."""
         await self._controller.decide(lambda image: queue_groups.delete_group(image, topic, name), timeout_ms)
 
     async def ensure(self, topic: str, name: str, timeout_ms: int) -> QueueGroupRecord:
@@ -70,7 +71,7 @@ class QueueGroups:
         return found
 
     async def handle(self, request: bytes, timeout_ms: int) -> bytes:
-        """Answer the request that ``ensure`` on any node sends to the leader."""
+        """Create a group with default settings unless it exists. This is the leader's side of ``ensure``."""
         asked = storage_pb2.EnsureQueueGroup.FromString(request)
         new_group = SetQueueGroup(asked.topic, asked.name, QueueSettings(), only_new=True)
         await self._controller.decide(lambda image: queue_groups.set_group(image, new_group), timeout_ms)

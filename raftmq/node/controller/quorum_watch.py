@@ -1,7 +1,7 @@
-"""Logs that partitions on this node can elect no leader, which nodes are missing, and when that is over.
+"""Logs when partitions on this node lose their quorum, which nodes are missing, and when the quorum is back.
 
-Without these lines, a lost quorum looks like any election in the log of a remaining node: a leadership ends, and no
-line follows.
+Without these lines, a lost quorum would look like an ordinary election in the log of a surviving node: a leadership
+ends, and nothing follows.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ _log = structlog.get_logger(__name__)
 
 INTERVAL_S = 1.0
 NAMED = 5
-"""The most partitions that a log line names."""
+"""A log line names at most this many partitions."""
 
 
 class QuorumWatch:
-    """Looks for lost quorums once a second. ``run`` returns when cancelled."""
+    """Checks for lost quorums once a second, until ``run`` is cancelled."""
 
     def __init__(
         self, replicas: ReplicaManager, partition_of: Callable[[GroupId], tuple[str, PartitionId] | None]
@@ -39,8 +39,7 @@ class QuorumWatch:
             self.look()
 
     def look(self) -> None:
-        """Look once. Lost quorums are logged when two looks in a row find the same, because leaderships end one after
-        the other."""
+        """Check once. A loss is logged when two consecutive checks agree, because leaderships end one after another."""
         seen, before = self._lost(), self._seen
         self._seen = seen
         if seen != before or seen == self._logged:

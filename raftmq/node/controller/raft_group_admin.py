@@ -1,4 +1,4 @@
-"""Reads and changes the configurations of Raft groups, by requests to the leaders of the groups on any node."""
+"""Reads and changes the membership of Raft groups, by calling each group's leader on whichever node it runs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ CHANGE_GROUP = "raftmq.controller/ChangeGroup"
 
 
 class RaftGroupAdmin:
-    """Sends requests to the leaders of groups, and answers such requests (``handle``). Errors are RaftmqError."""
+    """Sends membership requests to group leaders, and handles those for groups led here. Methods raise RaftmqError."""
 
     def __init__(self, local_partitions: LocalPartitions, forward: Forward, clock: Clock) -> None:
         self._local_partitions = local_partitions

@@ -1,4 +1,4 @@
-"""Creates and removes this node's replicas as the metadata says. Knows whether this node's metadata is up to date."""
+"""Creates and removes this node's replicas to match the metadata, and tracks whether that metadata is up to date."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftmq.node.replica.manager import ReplicaManager
 
 
 def retention(topic: TopicRecord) -> Retention | None:
-    """What the partitions of `topic` keep. None: they remove nothing by age or size."""
+    """Return the retention limits of `topic`, or None if it removes nothing by age or size."""
     settings = topic.settings
     if not settings.deletes:
         return None
@@ -32,7 +32,7 @@ def retention(topic: TopicRecord) -> Retention | None:
 
 
 def compaction(topic: TopicRecord, cluster_version: int) -> Compaction | None:
-    """How the partitions of `topic` are compacted. None: they keep what a newer record of a key has replaced."""
+    """Return the log compaction settings of `topic`, or None if it is not compacted."""
     settings = topic.settings
     if not settings.compacts:
         return None
@@ -47,13 +47,15 @@ def compaction(topic: TopicRecord, cluster_version: int) -> Compaction | None:
 
 
 def _window(topic: TopicRecord) -> Window | None:
-    """How long the partitions of `topic` remember message ids. None: it was created before topics had a say in that."""
+    """Return the deduplication window for message ids of `topic`, or None if the topic predates that setting."""
     count, age_ms = topic.settings.message_id_window_count, topic.settings.message_id_window_ms
     return Window(count, age_ms) if count and age_ms else None
 
 
 class ReplayProgress:
-    """A node is *current* when it has applied an entry of its present term, everything that its own log held when it
+    """Tracks how far this node has replayed the metadata log since it started.
+
+    A node is *current* when it has applied an entry of its present term, everything that its own log held when it
     started, and everything that its first leader called committed. Must be created before the replicas run.
 
     An entry of the present term comes after everything that was ever committed before that term. But the previous
@@ -69,7 +71,7 @@ class ReplayProgress:
         self._commit_at_start: LogIndex | None = None
         """The commit index when a leader first sent a message to this process, or when this process first led."""
         self._committed_before = LogIndex(0) if group is None else group.node.commit_index
-        """As far as this node knew when the previous process ended."""
+        """The commit index that this node knew when the previous process ended."""
         self._has_read = False
         self._was_current = False
         self._began_in = None if group is None else group.node.term_at(group.node.last_index)
@@ -107,17 +109,20 @@ class ReplayProgress:
 _log = structlog.get_logger(__name__)
 
 CREATED_AT_ONCE = 200
-"""The most replicas that are created without a pause. Each takes a fraction of a millisecond: for a topic with
-thousands of partitions, all nodes would do nothing else for seconds, at the same time."""
+"""At most this many replicas are created without a pause. Each takes a fraction of a millisecond, so a topic with
+thousands of partitions would otherwise block all nodes for seconds at the same time."""
 SLICE_S = 0.02
-"""The longest time without a pause, if each replica takes longer: no heartbeat waits for more than this."""
+"""Creating replicas pauses after this time at the latest, so that no heartbeat is delayed for longer."""
 PAUSE_MAX_S = 0.2
 
 
 class Reconciler:
-    """Acts only on an image that is *current* (``ReplayProgress``): an older image shows topics that are long deleted,
-    or lacks topics that exist by now. A group that a current image does not list is deleted. A group that a current
-    image is the first to list is new: a disk that once lost rows cannot have lost a row of *that* group."""
+    """Makes the replicas on this node match the metadata.
+
+    It acts only on a *current* image (``ReplayProgress``), because an older one shows topics that are long deleted, or
+    lacks topics that exist by now. A group that a current image does not list has been deleted. A group that first
+    appears in a current image is new, so a disk that once lost rows cannot have lost a row of *that* group.
+    """
 
     def __init__(self, replicas: ReplicaManager, is_current: Callable[[], bool]) -> None:
         self._replicas = replicas
@@ -125,9 +130,9 @@ class Reconciler:
         self._done: MetadataImage | None = None
         self._newest: MetadataImage | None = None
         self._missing: dict[GroupId, tuple[TopicRecord, PartitionRecord]] = {}
-        """Partitions of `_newest` with a replica on this node that is yet to be created, in turn."""
+        """The partitions in `_newest` whose local replicas are still to be created, in order."""
         self._next: asyncio.TimerHandle | None = None
-        """The timer after which more of them are created."""
+        """The timer that creates the next batch of replicas."""
         self._new_from: GroupId | None = None
         """Groups from this number on were created after this process had a current image."""
 
@@ -146,8 +151,11 @@ class Reconciler:
             self._next = asyncio.get_running_loop().call_later(pause_s, self._go_on)
 
     def _concerned(self, before: MetadataImage | None, image: MetadataImage) -> list[GroupId]:
-        """The groups that may be other in `image` than `before`. Once in a long while these are all that this node has
-        heard of: it may have been told who leads a group that was deleted already."""
+        """Return the groups that may differ between `before` and `image`.
+
+        Occasionally this is every group that this node has heard of, since it may have received a leader notice for a
+        group that was already deleted.
+        """
         names = None if before is None else touched(before.topics, image.topics)
         replicas = self._replicas
         if before is None or names is None or before.cluster_version != image.cluster_version:

@@ -1,5 +1,4 @@
-"""Recovers Raft groups that have lost their majority for good. Any remaining node can drive the recovery: the node that
-the operator asks.
+"""Recovers Raft groups that have permanently lost their majority. The node that the operator calls drives this.
 
     survey ──> plan ──(an operator agrees to this very plan)──> survey ──> the same plan? ──> metadata, then partitions
 
@@ -10,8 +9,8 @@ stay without a leader, as before: the next plan contains them.
 **While a lost node is merely cut off**, no group may be recovered without it, or two histories would go on. No node can
 know for certain that a disk is lost. So an operator who agrees to a plan confirms that its disks are gone, and the plan
 is refused while one of these disks answers or any remaining node hears it. If such a disk comes back later, every node
-that knows of the recovery drops its frames (``refuses``) and informs it. So the disk's node stops by itself, even if
-another disk that was given up is back with it.
+that knows of the recovery drops its frames (``refuses``) and informs it. So the disk's node stops automatically, even
+if another disk that was given up is back with it.
 """
 
 from __future__ import annotations
@@ -84,16 +83,17 @@ class LostGroup:
     best: SurvivingReplica
     """The state of the replica with the most complete log."""
     left: tuple[ReplicaId, ...]
-    """All replicas that are left and can be read, with that of `best`, ascending."""
+    """All surviving replicas that can be read, including that of `best`, in ascending order."""
     gone: tuple[ReplicaId, ...]
     newest_term: Term
     is_recreated: bool = False
-    """No replica of the group is left: an empty replica is to be made on the disk of `best`."""
+    """Whether no replica has survived, so that an empty one is to be created on the disk of `best`."""
 
 
 @frozen
 class QuorumRecoveryPlan:
-    """``id`` identifies exactly this plan. It is empty when no group needs recovery."""
+    """Lists the groups to recover and the disks to give up. ``id`` identifies exactly this plan, and is empty when no
+    group needs recovery."""
 
     id: str
     given_up: tuple[ReplicaId, ...]
@@ -107,8 +107,11 @@ def make_plan(
     assigned: Mapping[GroupId, Sequence[ReplicaId]],
     terms: Mapping[GroupId, Term],
 ) -> QuorumRecoveryPlan:
-    """`nodes`: the remaining nodes with their disks; `held`: all replicas on these disks. `assigned`: the disks that
-    should have replicas of each partition; `terms`: the last known term in which each partition had a leader."""
+    """Plan the recovery of all groups that have lost their majority.
+
+    `nodes` are the surviving nodes with their disks, and `held` has all replicas on these disks. `assigned` has the
+    disks that should hold each partition, and `terms` the last known term in which each partition had a leader.
+    """
     by_group: dict[GroupId, list[SurvivingReplica]] = {}
     for item in held:
         by_group.setdefault(item.group, []).append(item)
@@ -178,7 +181,7 @@ Address = tuple[str, int]
 
 @frozen
 class ReplicaSurvey:
-    """What the remaining nodes have answered."""
+    """What the surviving nodes report about their replicas and their peers."""
 
     there: tuple[ReplicaId, ...]
     held: tuple[SurvivingReplica, ...]
@@ -189,7 +192,7 @@ class ReplicaSurvey:
 
 
 class Recovery:
-    """Each node has one instance. It asks the other nodes, and answers them (``handle``). Errors are RaftmqError."""
+    """Plans and carries out a recovery, and takes this node's steps in one. Methods raise RaftmqError."""
 
     def __init__(
         self,
@@ -201,8 +204,7 @@ class Recovery:
         clock: Clock,
         heard_within_ms: int,
     ) -> None:
-        """`heard_within_ms`: a node heard within this time counts as alive. A node that runs and is not cut off is
-        heard more often."""
+        """A node counts as alive if it was heard within `heard_within_ms`. A connected node is heard more often."""
         self.trouble = ""
         """Not empty if the other nodes have given up this node's disk: its replicas then take no further part."""
         self._controller = controller
@@ -247,7 +249,7 @@ class Recovery:
             if disk in survey.heard and disk.node not in survey.replaced:
                 raise PreconditionFailed(
                     f"node {disk.node} lives: node {survey.heard[disk]} hears it, or has until a moment ago. Nothing "
-                    "can be recovered without a node that is only cut off: mend the network"
+                    "can be recovered without a node that is only cut off: repair the network"
                 )
         return plan, survey
 
@@ -288,7 +290,7 @@ class Recovery:
     # -- carrying out ------------------------------------------------------------------------------------------------
 
     async def carry_out(self, plan_id: str) -> tuple[QuorumRecoveryPlan, ReplicaSurvey]:
-        """Carry out the plan with this id. Raises PreconditionFailed if a plan made now would be another."""
+        """Carry out the plan with this id. Raises PreconditionFailed if planning now gives a different plan."""
         async with self._driving:
             plan, survey = await self.plan()
             if plan.id != plan_id:
@@ -387,8 +389,7 @@ class Recovery:
 
     async def _until_there(self, groups: Collection[GroupId], timeout_ms: int) -> None:
         """Wait until this node has a replica of each of these groups, but no longer than half of `timeout_ms`. For a
-        group that begins anew, this node makes the replica once it has learned from the metadata that it is to have
-        it."""
+        recreated group, this node creates the replica once the metadata assigns it here."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 2000):
                 while any(self._local_partitions.replicas.group(group) is None for group in groups):

@@ -1,17 +1,17 @@
-"""Deletes topics that nobody has read for as long as their setting `unused_ms` says.
+"""Deletes topics that have not been used for as long as their `unused_ms` setting says.
 
-Each node knows when a topic was last used *there*, in its memory. When a topic's time may be over, the controller's
-leader asks all nodes, and deletes the topic only if each of them says that it is. Otherwise it asks again when the time
-could be over next. Nothing is written or sent for a use, and nothing is done at all while no topic has the setting.
+Each node keeps in memory when a topic was last used *through that node*. When a topic may have expired, the controller
+leader queries all nodes, and deletes the topic only if all of them agree. Otherwise it queries them again when the
+topic could next expire. A use writes and sends nothing, and nothing runs at all while no topic has the setting.
 
-Whatever may hide a use counts as one, so that a topic is never deleted sooner than it should be:
+Anything that could hide a use counts as one, so that a topic is never deleted too early:
 
 - a node starts, or learns of the setting;
-- a partition of the topic, or the controller, has another leader, or none;
-- a node does not answer. Once it is fenced, it counts as having been used when it was last heard.
+- a partition of the topic, or the controller, changes its leader or has none;
+- a node does not respond. Once it is fenced, the topic counts as used when that node was last heard.
 
-A reader that comes between the answers and the deletion came too late, as does one that comes after it. A `touch` does
-not: it is made by the controller's leader, in turn with its decisions.
+A reader that arrives between the responses and the deletion is too late, like one that arrives after the deletion. A
+`touch` is not, because the controller leader orders it with its decisions.
 """
 
 from __future__ import annotations
@@ -39,15 +39,16 @@ from raftmq.node.replica.replica import Replica
 _log = structlog.get_logger(__name__)
 
 UNUSED_FOR = "raftmq.controller/UnusedFor"
-"""Takes topic ids, and answers with milliseconds for each: numbers of eight bytes."""
+"""The request is a list of topic ids, and the response has the idle milliseconds of each. All numbers are 8 bytes
+long."""
 LEAST_MS = 500
-"""No topic is deleted sooner, whatever its setting says: a reader takes a moment from one call to the next."""
+"""No topic is deleted sooner, whatever its setting says, because a reader needs a moment between two calls."""
 PAUSE_MS = 100
-"""At least between two looks."""
+"""The minimum time between two checks."""
 WITHIN_MS = 1_000
-"""For the nodes' answers, and again for the deletion."""
+"""The timeout for the responses of the nodes, and again for the deletion."""
 AT_ONCE = 200
-"""Topics that are asked about, and deleted, together."""
+"""The maximum number of topics that are queried and deleted together."""
 
 
 def _now_ms() -> int:
@@ -55,11 +56,11 @@ def _now_ms() -> int:
 
 
 class Readers:
-    """Who reads which topic through this node, by the topic's name."""
+    """Tracks which topics are being read through this node, by topic name."""
 
     def __init__(self) -> None:
         self.present = Counter[str]()
-        """Calls and streams that are under way."""
+        """The number of calls and streams in flight for each topic."""
         self.last_ms: dict[str, int] = {}
         """When each topic that has the setting was used last, by the event loop's clock."""
 
@@ -78,7 +79,10 @@ class Readers:
 
 
 class UnusedTopics:
-    """Both ends: ``handle`` answers what ``run`` asks. ``follow`` and ``progressed`` must be told of all changes."""
+    """Finds and deletes expired topics on the controller leader, and reports idle times on every node.
+
+    Call ``follow`` for every change of the metadata, and ``progressed`` for every change of a local replica.
+    """
 
     def __init__(
         self, controller: Controller, local_partitions: LocalPartitions, forward: Forward, readers: Readers
@@ -88,14 +92,14 @@ class UnusedTopics:
         self._forward = forward
         self._readers = readers
         self._partitions: dict[GroupId, str] = {}
-        """Of the topics that have the setting."""
+        """The partitions of the topics that have the setting."""
         self._leaders: dict[GroupId, tuple[NodeId, Term] | None] = {}
-        """Of these partitions, and of the controller, when they were last looked at."""
+        """The last seen leaders of these partitions and of the controller."""
         self._leased: set[GroupId] = set()
         self._reset_ms = 0
-        """When the controller last had another leader."""
+        """When the controller last changed its leader."""
         self._not_before_ms: dict[str, int] = {}
-        """What the answers of other nodes have shown."""
+        """The earliest time at which each topic can expire, according to the other nodes."""
         self._news = asyncio.Event()
         self.peer_methods = PeerMethods({UNUSED_FOR: self.handle})
 
@@ -119,7 +123,7 @@ class UnusedTopics:
                 self._news.set()
 
     def progressed(self, replica: Replica) -> None:
-        """A replica on this node has applied something, or has another leader."""
+        """Record that a local replica has applied entries or changed its leader."""
         if replica.id == CONTROLLER_GROUP:
             if self._has_new_leader(replica.id):
                 self._reset_ms = _now_ms()
@@ -140,7 +144,7 @@ class UnusedTopics:
         return any(queue.leases.outstanding for queue in replica.machine.queues.groups.values())
 
     def _unused_for(self, topic: TopicRecord | None) -> int:
-        """For how many milliseconds this node knows of no use of `topic`."""
+        """Return for how many milliseconds `topic` has been idle, as far as this node knows."""
         if topic is None or topic.name not in self._readers.last_ms or topic.name in self._readers.present:
             return 0
         groups = [partition.group for partition in topic.partitions]
@@ -149,7 +153,7 @@ class UnusedTopics:
         return _now_ms() - max(self._readers.last_ms[topic.name], self._reset_ms)
 
     async def handle(self, request: bytes, _timeout_ms: int) -> bytes:
-        """Answer the controller's leader. Raises InvalidArgument."""
+        """Report the idle time of each requested topic. Raises InvalidArgument."""
         if len(request) % 8:
             raise InvalidArgument(f"the bytes are no request of {UNUSED_FOR}")
         image = self._controller.image
@@ -158,7 +162,7 @@ class UnusedTopics:
     # -- as the controller's leader ----------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Delete expired topics while this node leads the controller, until cancelled."""
         while True:
             self._news.clear()
             due = self._due() if self._local_partitions.leads(CONTROLLER_GROUP) else []
@@ -176,7 +180,7 @@ class UnusedTopics:
             await asyncio.sleep(PAUSE_MS / 1000)
 
     def _due(self) -> list[tuple[int, TopicRecord]]:
-        """The topics that have the setting, and when the time of each can be over at the earliest."""
+        """Return each topic that has the setting, with the earliest time at which it can expire."""
         topics = self._controller.image.topics
         return [
             (max(max(last_ms, self._reset_ms) + _span_ms(topic), self._not_before_ms.get(name, 0)), topic)
@@ -185,7 +189,7 @@ class UnusedTopics:
         ]
 
     async def _delete_unused(self, topics: Sequence[TopicRecord]) -> None:
-        """Those of `topics` that no node knows a use of. Raises RaftmqError."""
+        """Delete those of `topics` that have expired on all nodes. Raises RaftmqError."""
         nodes, asked_ms = sorted(self._controller.image.nodes.values(), key=lambda node: node.id), _now_ms()
         request = _packed([topic.topic_id for topic in topics])
         there = [node.id.node for node in nodes if not node.fenced]

@@ -1,13 +1,13 @@
-"""Where consumer groups begin to read partitions that were added to a topic which they have read before.
+"""Sets the start offset of consumer groups in partitions that were added to a topic that they already read.
 
-Members that speak gRPC are no matter of this module: their group knows the topic's partitions, and begins at the first
-record of those that are new to it (``ConsumerGroup.begin_added``). Of a group whose members speak Kafka's classic
-protocol, or that has no members now, the coordinator knows only the committed offsets. It commits offset 0 for it, so
-that a consumer that starts at the "latest" record where no offset is committed misses nothing either.
+Groups with gRPC members do not need this module: they know the topic's partitions, and start new ones at the first
+record (``ConsumerGroup.begin_added``). For a group that uses Kafka's classic protocol, or that is empty, the
+coordinator knows only the committed offsets. It commits offset 0 in the added partition, so that a consumer that resets
+to "latest" misses nothing either.
 
-A group began before a partition was added if an offset of its is older than the partition. Offsets are replaced by each
-commit, so that all of them may be a little younger when the coordinator looks, or after its failover: ``LATE_MS`` are
-granted. A group that began within that time reads at most that much of the past.
+A group predates a partition if one of its offsets is older than the partition. Each commit replaces the offsets, so all
+of them may be slightly newer when the coordinator checks, or after a failover. ``LATE_MS`` allows for that. A group
+that started within this margin reads at most that much of the past.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ LATE_MS = 10_000
 
 
 def begin_added(groups: Iterable[ConsumerGroup], image: MetadataImage) -> list[tuple[str, Change]]:
-    """The commits that are due, by name of the group. Topics that no group has read are not looked at."""
+    """Return the commits that are due, each with its group's name. Topics that no group has read are skipped."""
     changes: list[tuple[str, Change]] = []
     for group in groups:
         if group.members:
@@ -39,8 +39,11 @@ def begin_added(groups: Iterable[ConsumerGroup], image: MetadataImage) -> list[t
 
 
 def _added(group: ConsumerGroup, topic: TopicRecord) -> list[TopicPartition]:
-    """Partitions of `topic` without an offset of `group`, which had one of every partition that was there before. Of a
-    group that reads only some partitions, an offset that never advances would hold back retention and producers."""
+    """Return the added partitions of `topic` in which `group` has no offset, although it has one in all older ones.
+
+    A group that reads only some partitions gets none, because an offset that never advances would hold back retention
+    and producers.
+    """
     found: list[TopicPartition] = []
     for partition in topic.partitions:
         key = TopicPartition(topic.topic_id, partition.partition)

@@ -1,8 +1,9 @@
-"""Answers members from what is applied, and writes only what changes: joins, leaves, confirmations, expiries, commits.
+"""The consumer group coordinator. It serves members from the applied state, and writes only changes to the log: joins,
+leaves, confirmed revocations, expiries and offset commits.
 
-Heartbeat ──> session heard (memory) ──> anything to write? ── no ──> answer from the applied state
-                                              └─ yes ──> Proposals ──> log ──> applied ──> answer
-run       ──> sessions that lapsed, topics that changed ──> Proposals
+    heartbeat ──> session renewed (in memory) ──> anything to write? ── no ──> respond from the applied state
+                                                      └─ yes ──> Proposals ──> log ──> applied ──> respond
+    run       ──> expired sessions, changed topics ──> Proposals
 """
 
 from __future__ import annotations
@@ -35,18 +36,19 @@ from raftmq.node.replica.local_partitions import LocalPartitions
 _log = structlog.get_logger(__name__)
 
 REST_LOOK_MS = 60_000
-"""How often groups without members are looked for."""
+"""The interval between checks for groups without members."""
 TIME_PASSES_MS = 3_600_000
-"""A leader that has just restarted knows only the time of the last entry, so it loses at most this much time."""
+"""While a group is empty, an entry is written this often to advance log time. A restarted leader knows only the time of
+the last entry, so it loses at most this much."""
 EXPIRING_RETRY_MS = 100
 """When a member that is being expired should call again."""
 INTERVAL_S = 0.2
-"""How often lapsed sessions and changed topics are looked for."""
+"""The interval between checks for expired sessions and changed topics."""
 
 
 @frozen
 class MemberHeartbeat:
-    """What a member says of itself. `member.topics` empty: as before."""
+    """The state that a member reports. An empty `member.topics` keeps the previous subscription."""
 
     member: Member
     epoch: int
@@ -57,13 +59,15 @@ class MemberHeartbeat:
 
 @frozen
 class HeartbeatResult:
+    """The response to a heartbeat, with the member's current assignment."""
+
     epoch: int
     assigned: tuple[TopicPartition, ...]
     topics: dict[int, str]
     """Names of the topics in `assigned`, by id."""
     session_timeout_ms: int
     is_settled: bool
-    """It has all that it is to have, and nothing to give up."""
+    """Whether the member owns its whole target assignment, and has nothing to revoke."""
 
 
 def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
@@ -72,10 +76,10 @@ def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
 
 
 class Coordinator:
-    """One per node; it acts for the groups that the node leads. ``run`` until cancelled.
+    """Coordinates the consumer groups whose internal partition this node leads. Each node has one instance.
 
-    `image`: the metadata as this node knows it; `is_current`: what it does not show does not exist.
-    `offsets_retention_ms`: how long a group without members is remembered; 0: for ever.
+    `image` returns this node's metadata, and `is_current` whether that is up to date. `offsets_retention_ms` is how
+    long an empty group is kept; 0 means forever.
     """
 
     def __init__(
@@ -88,7 +92,7 @@ class Coordinator:
     ) -> None:
         self.proposals = Proposals[Change, list[RaftmqError | None] | None](local_partitions, clock, _encode)
         self.grace_ms = GRACE_MS
-        """What members are given beyond their sessions by a coordinator that has only just been elected."""
+        """The extra time that a newly elected coordinator adds to each member's session."""
         self._local_partitions = local_partitions
         self._image = image
         self._is_current = is_current
@@ -102,41 +106,42 @@ class Coordinator:
         self._checked: dict[GroupId, tuple[MetadataImage, int]] = {}
         # The image, and the sum of all groups' epochs, at which all groups knew the topics that there are.
         self._begun: dict[GroupId, Mapping[str, TopicRecord]] = {}
-        """The topics of which all groups without members had an offset for each added partition."""
+        """The topics as of the last check that found no group without an offset in an added partition."""
 
     # -- what the applied state says -------------------------------------------------------------------------------
 
     def machine(self, at: GroupId) -> GroupsMachine:
-        """The groups that the Raft group `at` coordinates, as applied. Raises NotLeader, NoLeader."""
+        """Return the applied state of the consumer groups in `at`. Raises NotLeader or NoLeader."""
         machine = self.proposals.led(at).machine
         assert isinstance(machine, GroupsMachine), f"group {at} coordinates no consumer groups"
         return machine
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> GroupsMachine:
-        """The same, with everything that was answered before the call, by whatever node."""
+        """Like ``machine``, but after a read barrier, so it has everything that any node acknowledged before the
+        call."""
         await self._local_partitions.barrier(at, timeout_ms)
         return self.machine(at)
 
     def group(self, at: GroupId, name: str) -> ConsumerGroup:
-        """Raises NotLeader, NoLeader, UnknownGroup."""
+        """Return a consumer group. Raises NotLeader, NoLeader or UnknownGroup."""
         group = self.machine(at).groups.get(name)
         if group is None:
             raise UnknownGroup(f"there is no group {name}", field="group")
         return group
 
     def led_groups(self) -> list[ConsumerGroup]:
-        """Those that this node coordinates now, by name."""
+        """Return the consumer groups that this node coordinates, sorted by name."""
         groups = (group for at in self._led() for group in self.machine(at).groups.values())
         return sorted(groups, key=lambda group: group.name)
 
     def silence_ms(self, at: GroupId, name: str, member_id: str) -> int:
-        """Milliseconds since the member was heard, or since this coordinator began."""
+        """Return the milliseconds since the member's last heartbeat, or since this coordinator took over."""
         return self._session(at).silence(name, member_id, self._clock.tick())
 
     # -- changes ---------------------------------------------------------------------------------------------------
 
     async def change(self, at: GroupId, name: str, change: Change, timeout_ms: int) -> list[RaftmqError | None]:
-        """See ``Proposals.change``. What is refused by what is applied already is not proposed."""
+        """Replicate a change like ``Proposals.change``, unless the applied state already rejects it."""
         self.machine(at).expect_possible(name, change)
         try:
             return await self.proposals.change(at, name, change, timeout_ms) or []
@@ -147,11 +152,11 @@ class Coordinator:
     async def heartbeat(
         self, at: GroupId, name: str, heartbeat: MemberHeartbeat, wait_ms: int, timeout_ms: int
     ) -> HeartbeatResult:
-        """Apply a member's heartbeat, and answer as soon as its assignment differs from what it has, at the latest
-        after `wait_ms`, or a third of the member's session if that is less: while it waits here it sends no heartbeat.
+        """Apply a member's heartbeat, and respond as soon as its assignment differs from what it owns.
 
-        Raises UnknownMember, FencedMember, StaleMember, PreconditionFailed, NotReady while the member is being expired,
-        and what ``change`` raises.
+        The wait ends after `wait_ms` or a third of the member's session, whichever is less, because a waiting member
+        sends no heartbeats. Raises UnknownMember, FencedMember, StaleMember, PreconditionFailed, NotReady while the
+        member is being expired, and the errors of ``change``.
         """
         member_id = heartbeat.member.member_id
         if heartbeat.leave:
@@ -178,7 +183,7 @@ class Coordinator:
             await self._wait(at, name, left_s)
 
     def _wanted(self, at: GroupId, name: str, heartbeat: MemberHeartbeat) -> Change | None:
-        """The command that `heartbeat` asks for, if any."""
+        """Return the command that `heartbeat` requires, if any."""
         group = self.machine(at).groups.get(name)
         member = heartbeat.member
         if heartbeat.epoch == 0:
@@ -223,18 +228,18 @@ class Coordinator:
     async def commit_enlisted(
         self, at: GroupId, name: str, commit: commands.Commit, enlist: Callable[[], Awaitable[None]], timeout_ms: int
     ) -> list[RaftmqError | None]:
-        """``change``, once ``enlist`` has told the coordinator of the transaction that it has a part in the group. So
-        no offset waits for an end that never comes.
+        """Commit offsets in a transaction, after `enlist` has added the group to that transaction. This order ensures
+        that no offset waits for a transaction end that never comes.
 
-        Raises NotReady where the end, or another term of coordinating the group, has come between: the coordinator of
-        the transaction has to be asked anew.
+        Raises NotReady if the transaction ended or the coordinator's term changed in between. The caller must then
+        enlist again.
         """
         self.machine(at).expect_possible(name, commit)
         enlistments = self._enlistments_of(at)
         enlistment = enlistments.begin(commit.producer_id)
         try:
             await enlist()
-            self._enlistments_of(at)  # of another term, if there is one now
+            self._enlistments_of(at)  # voids the enlistment if the term has changed
             if enlistment.is_void:
                 raise NotReady("a transaction of this producer may have ended here just now: try again")
             return await self.change(at, name, commit, timeout_ms)
@@ -242,14 +247,14 @@ class Coordinator:
             enlistments.end(enlistment)
 
     async def end_transaction(self, at: GroupId, groups: Sequence[str], end: TransactionEnd, timeout_ms: int) -> None:
-        """Return when `groups` know the end of a producer's transaction, now or before. One that is gone has nothing to
-        lose by it. Raises as ``Proposals.change``."""
+        """Apply the end of a producer's transaction to `groups`. This is idempotent, and harmless for a group that no
+        longer exists. Raises the errors of ``Proposals.change``."""
         self._enlistments_of(at).void(end.producer_id)
         change = commands.EndTransaction(end.producer_id, end.epoch, end.commit, end.is_new_epoch, end.number)
         await asyncio.gather(*(self.proposals.change(at, name, change, timeout_ms) for name in groups))
 
     def _enlistments_of(self, at: GroupId) -> Enlistments:
-        """Those of this term. What began in another one is void. Raises NotLeader, NoLeader."""
+        """Return the enlistments of this term, and void those of earlier terms. Raises NotLeader or NoLeader."""
         term = self.proposals.led(at).node.term
         known_term, enlistments = self._enlistments.get(at, (term, None))
         if enlistments is None or known_term != term:
@@ -288,9 +293,9 @@ class Coordinator:
                 task.cancel()
 
     def look(self) -> None:
-        """Once: expire members, follow topics, and wake those who wait at a node that coordinates no more.
+        """Expire members, follow changed topics, and wake the callers that wait for groups no longer led here.
 
-        Each Raft group is tended by itself: one that has no quorum holds up none of the others.
+        Each Raft group gets its own task, so that one without a quorum does not delay the others.
         """
         now = self._clock.tick()
         led = self._led()
@@ -317,7 +322,7 @@ class Coordinator:
         return due + self._changed_topics(at) + self._added_partitions(at) + self._resting(at, now)
 
     async def _tend(self, at: GroupId, due: list[tuple[str, Change]]) -> None:
-        """Commands that are refused, or not committed in time, are due again."""
+        """Propose the commands in `due`. Those that are rejected or time out become due again."""
         sessions = self._sessions.get(at)
         answers = await asyncio.gather(
             *(self.change(at, name, change, COMMAND_TIMEOUT_MS) for name, change in due), return_exceptions=True
@@ -335,7 +340,7 @@ class Coordinator:
         return sorted(at for at, replica in led if isinstance(replica.machine, GroupsMachine) and replica.can_serve())
 
     def _session(self, at: GroupId) -> Sessions:
-        """The sessions of this term. After another node has coordinated, they begin anew."""
+        """Return the sessions of this term. They restart with each new term."""
         group = self.proposals.led(at)
         known = self._sessions.get(at)
         if known is None or known.term != group.node.term:
@@ -343,8 +348,8 @@ class Coordinator:
         return known
 
     def _resting(self, at: GroupId, now: Tick) -> list[tuple[str, Change]]:
-        """For groups without members: MarkEmpty, and in the end ExpireGroup. Time is the log's, which passes only with
-        entries, so an entry is written now and then while a group is empty."""
+        """Return MarkEmpty, and eventually ExpireGroup, for groups without members. Retention uses log time, which
+        advances only with entries, so an entry is written occasionally while a group is empty."""
         if now < self._next_rest.get(at, Tick(0)) or self._image().cluster_version < OFFSETS_EXPIRE:
             return []
         self._next_rest[at] = Tick(now + REST_LOOK_MS)
@@ -363,13 +368,14 @@ class Coordinator:
         return due
 
     def expect_followed(self, at: GroupId, topic_ids: Iterable[int]) -> None:
-        """Raises NotReady while a member may want to read one of these topics, and its group not know of that topic."""
+        """Raise NotReady while a member may subscribe to one of these topics and its group does not know the topic
+        yet."""
         has_heard = all(map(self._image().has_heard_of, topic_ids)) and self._is_current()
         if not has_heard or self._changed_topics(at):
             raise NotReady("not all consumer groups have heard of the topic yet")
 
     def _added_partitions(self, at: GroupId) -> list[tuple[str, Change]]:
-        """For groups that have read topics that have got partitions since: see ``coordinator/added_partitions.py``."""
+        """Return the initial commits for partitions that were added to topics. See ``added_partitions``."""
         image = self._image()
         if self._begun.get(at) is image.topics or not self._is_current():
             return []
@@ -379,7 +385,7 @@ class Coordinator:
         return changes
 
     def _changed_topics(self, at: GroupId) -> list[tuple[str, Change]]:
-        """For groups that know other topics than there are. Not while this node may not know of all."""
+        """Return updates for groups whose topic metadata is outdated, unless this node's own metadata may be."""
         image, machine = self._image(), self.machine(at)
         epochs = sum(group.epoch for group in machine.groups.values())
         checked, checked_epochs = self._checked.get(at, (None, 0))
@@ -397,7 +403,8 @@ class Coordinator:
         return changes
 
     def _facts(self, names: Iterable[str], group: ConsumerGroup | None) -> tuple[TopicMetadata, ...]:
-        """Of the topics that there are. `group` may know later ones than this node: from the coordinator before it."""
+        """Return the metadata of the existing topics among `names`. `group` may have newer metadata than this node,
+        from the previous coordinator."""
         image = self._image()
         known = {} if group is None else group.facts
         facts: list[TopicMetadata] = []
@@ -411,7 +418,7 @@ class Coordinator:
 
 
 def _is_newer(known: TopicMetadata, topic: TopicRecord | None, image: MetadataImage) -> bool:
-    """Whether a group knows a later topic than `image`, or more partitions of it: no topic loses any."""
+    """Return whether a group knows a newer topic than `image`, or more partitions of it. Topics never shrink."""
     if topic is not None and topic.topic_id == known.topic_id:
         return known.partitions > len(topic.partitions)
     return not image.has_heard_of(known.topic_id)

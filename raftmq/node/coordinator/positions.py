@@ -1,14 +1,15 @@
-"""Tells the partitions on this node how far consumer groups have come: asked of all coordinators, again and again.
+"""Polls all group coordinators for committed offsets, so that local partitions know how far they have been consumed.
 
-    GroupPositions.look ──> leader of each partition of __groups ──> lowest committed offset, partition by partition
-          └──> ConsumedPositions.told, if all of them have ever answered
+    GroupPositions.look ──> leader of each partition of __groups ──> lowest committed offset of each partition
+          └──> ConsumedPositions.update, once every coordinator has responded at least once
 
-Before it asks, a leader announces what may go (``ConsumedPositions.announce``). Where it knows of no __groups, it has
-that made: there may be groups of which this node has yet to hear.
+Before it polls, a leader announces what it may remove (``ConsumedPositions.announce``). If this node knows no __groups
+topic, it has the controller create it, because there may be groups that this node has not heard of yet.
 
-Only topics are asked for that have something to decide by it: a limit on their depth, or a queue group that keeps what
-not all groups have read. If one coordinator does not answer, its last answer counts on, with those of the others; all
-of it is as old as that, and once it is too old nothing is removed any more because all groups have read it.
+Only topics that need the result are polled: those with a depth limit, or with a queue group that retains records until
+all groups have read them. If a coordinator does not respond, its last response is used together with the new ones. The
+result counts as being as old as that response, and once it is too old, no more records are removed for having been read
+by all groups.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ ASK_WITHIN_MS = 3_000
 
 
 class Metadata(Protocol):
-    """What this node knows of the cluster."""
+    """The part of the controller that the coordinators use."""
 
     @property
     def image(self) -> MetadataImage: ...
@@ -57,18 +58,18 @@ class Metadata(Protocol):
 
 @frozen
 class _Answer:
-    """The last one of a coordinator."""
+    """The latest response of one coordinator."""
 
     as_of: Tick
     starts: Starts
-    """As announced when it was asked."""
+    """The log starts that were announced when the request was sent."""
     asked: frozenset[TopicPartition]
-    """What it speaks for. A partition that is newer than it has readers that it knows nothing of."""
+    """The partitions that the response covers. It says nothing about the readers of newer partitions."""
     consumers: Mapping[TopicPartition, Consumers]
 
 
 class GroupPositions:
-    """Both ends: ``handle`` answers what ``look`` asks. ``run`` until cancelled."""
+    """Polls the coordinators for committed offsets (``run``), and responds to such polls (``handle``)."""
 
     def __init__(
         self,
@@ -98,9 +99,9 @@ class GroupPositions:
                 _log.info("committed offsets are not known", reason=error.reason, detail=error.message)
 
     async def look(self) -> None:
-        """Once. Raises RaftmqError where a coordinator does not answer."""
+        """Poll once. Raises RaftmqError if a coordinator does not respond."""
         if not self._metadata.is_current():
-            return  # what this node takes for all coordinators, and all topics, may be those of the past
+            return  # the lists of coordinators and topics may be outdated
         image, as_of = self._metadata.image, self._clock.tick()
         if self._wanted_of[0] is not image:
             self._wanted_of = image, self._wanted(image)
@@ -115,14 +116,15 @@ class GroupPositions:
             try:
                 await self._metadata.ensure_groups_topic(ASK_WITHIN_MS)
             except NotEnoughReplicas:
-                # The controller's leader, who knows of all topics, has none of groups and can make none now: there are
-                # no consumer groups.
+                # The controller leader knows all topics. It has no __groups and cannot create it now, so there are no
+                # consumer groups.
                 self._consumed.update(dict.fromkeys(wanted.values(), NOBODY), as_of, starts)
 
     async def _ask_all(
         self, coordinators: Sequence[GroupId], wanted: Mapping[TopicPartition, GroupId], as_of: Tick, starts: Starts
     ) -> None:
-        """Tell what is known with what all `coordinators` say now; then raise the RaftmqError of one that did not."""
+        """Poll all `coordinators` and update the consumed positions. Then raise the error of one that failed, if
+        any."""
         topic_ids = sorted({key.topic_id for key in wanted})
         failed: list[BaseException] = []
         results = await asyncio.gather(*(self._ask(at, topic_ids) for at in coordinators), return_exceptions=True)
@@ -144,7 +146,7 @@ class GroupPositions:
             raise failed[0]
 
     def _wanted(self, image: MetadataImage) -> dict[TopicPartition, GroupId]:
-        """Partitions that this node has a replica of, and that somebody may want to know the readers of."""
+        """Return the partitions with a replica on this node whose consumed positions are needed."""
         groups = image.queue_groups.values()
         kept = {group.topic_id for group in groups if group.settings.retention == "all_groups"}
         return {
@@ -168,11 +170,13 @@ class GroupPositions:
         found = groups_pb2.ReadPositionsResponse.FromString(answer).positions
         return {key_from_proto(position.partition): from_message(Consumers, position) for position in found}
 
-    # -- the other end ---------------------------------------------------------------------------------------------
+    # -- peer method -----------------------------------------------------------------------------------------------
 
     async def handle(self, request: bytes, timeout_ms: int) -> bytes:
-        """Answer as a coordinator, from all that was acknowledged before. Raises NotLeader, NoLeader, InvalidArgument,
-        and NotReady where there may be readers that do not show yet."""
+        """Report the committed offsets, including every commit that was acknowledged before this call.
+
+        Raises NotLeader, NoLeader, InvalidArgument, and NotReady if there may be readers that are not visible yet.
+        """
         try:
             asked = groups_pb2.ReadPositionsRequest.FromString(request)
         except DecodeError:

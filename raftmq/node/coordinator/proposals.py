@@ -1,4 +1,4 @@
-"""Changes on their way into the log of an internal topic: one entry for all that comes in a pass of the event loop."""
+"""Batches changes to an internal topic: all changes from one pass of the event loop share a log entry."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from raftmq.node.replica.replica import Replica
 
 COMMAND_TIMEOUT_MS = 10_000
 ENTRY_BYTES_MAX = 1024 * 1024
-"""A change may be so large by itself; more of them share an entry up to this."""
+"""Changes share an entry up to this size. A single change may be this large."""
 
 
 ChangeT = TypeVar("ChangeT")
 ResultT = TypeVar("ResultT")
 Encode = Callable[[Sequence[tuple[str, ChangeT]]], tuple[int, bytes]]
-"""Changes, each with the name of what it changes -> version and body of their command."""
+"""A function that encodes (name, change) pairs as one command, and returns its version and body."""
 
 
 @dataclass(slots=True)
@@ -34,7 +34,7 @@ class _PendingProposal(Generic[ChangeT, ResultT]):
 
 
 class Proposals(Generic[ChangeT, ResultT]):
-    """``change`` for those who wait for its result."""
+    """Replicates the changes of a coordinator, and returns the result of each to its caller."""
 
     def __init__(self, local_partitions: LocalPartitions, clock: Clock, encode: Encode[ChangeT]) -> None:
         self._local_partitions = local_partitions
@@ -43,11 +43,11 @@ class Proposals(Generic[ChangeT, ResultT]):
         self._waiting: dict[GroupId, list[_PendingProposal[ChangeT, ResultT]]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.entries = 0
-        """Proposed so far, and the changes in them."""
+        """The number of entries proposed so far. `changes` counts the changes in them."""
         self.changes = 0
 
     def led(self, at: GroupId) -> Replica:
-        """Raises NotLeader, or NoLeader while the new leader has not applied its first entry."""
+        """Return the leading replica of `at`. Raises NotLeader, or NoLeader until it has applied its first entry."""
         group = self._local_partitions.replicas.group(at)
         if group is None or not group.is_leader:
             raise NotLeader("this node does not coordinate the group")
@@ -56,10 +56,10 @@ class Proposals(Generic[ChangeT, ResultT]):
         return group
 
     async def change(self, at: GroupId, name: str, change: ChangeT, timeout_ms: int) -> ResultT:
-        """Replicate a change of `name`. Returns what the state machine answers.
+        """Replicate a change to `name`, and return the state machine's result.
 
-        Raises what the change is refused with, NotLeader, NoLeader, and DeadlineExceeded or LeadershipLost whose
-        outcome is not known.
+        Raises the error with which the state machine rejects the change, NotLeader or NoLeader. The outcome is unknown
+        after DeadlineExceeded or LeadershipLost.
         """
         self.led(at)
         loop = asyncio.get_running_loop()
@@ -79,7 +79,7 @@ class Proposals(Generic[ChangeT, ResultT]):
         return result
 
     def _propose(self, at: GroupId) -> None:
-        """In the order in which they came: tasks begin in the order in which they are made, and propose at once."""
+        """Propose the waiting changes in order of arrival. Tasks start in order of creation, and propose at once."""
         part: list[_PendingProposal[ChangeT, ResultT]] = []
         size = 0
         for waiting in self._waiting.pop(at):

@@ -1,12 +1,12 @@
-"""Sessions of group members, on the node that coordinates them: when each member was heard last. Nothing is written.
+"""Tracks the sessions of consumer group members in the coordinator's memory. The module is pure: callers pass the time.
 
-A coordinator that was elected a moment ago has heard no member. It gives each a whole session and `GRACE_MS` more: the
-coordinator before it may have answered a member a moment longer than it should have.
+A newly elected coordinator has not heard any member yet. It gives each one a full session plus `GRACE_MS`, because the
+previous coordinator may have kept responding a little longer than it should have.
 
-A member whose session is over is *expiring* until its expiry is committed. From that moment others may have its
-partitions, so until then its heartbeats get no answer that would let it go on for another session. For the same reason
-a member that does not give up a partition in time is not expired at once: it gets no answers until its session, which
-the last answer began, is over. Pure: time comes in.
+A member whose session has ended is *expiring* until its expiry is committed. From then on other members may get its
+partitions, so until then its heartbeats get no response that would renew its session. For the same reason, a member
+that does not revoke a partition in time is not expired at once. It gets no responses until the session that began with
+the last response has ended.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftmq.common.ids import LogIndex, Term, Tick
 from raftmq.core.consumer_groups.machine import GroupsMachine
 
 GRACE_MS = 5_000
-"""Longer than a leader that was cut off goes on believing in itself."""
+"""This is longer than a partitioned leader keeps believing that it leads."""
 _NEVER = 1 << 62
 
 
@@ -27,20 +27,20 @@ class _Session:
     heard: Tick
     deadline: Tick
     revoking_since: Tick | None = None
-    """It has something to give up since then."""
+    """Since when the member has had partitions to revoke."""
 
 
 class Sessions:
-    """Of the members of one Raft group's consumer groups, in one term."""
+    """The member sessions of all consumer groups in one Raft group, for one term."""
 
     def __init__(self, term: Term, machine: GroupsMachine, now: Tick, grace_ms: int = GRACE_MS) -> None:
         self.term = term
         self._machine = machine
         self._of: dict[tuple[str, str], _Session] = {}
         self._expiring: dict[tuple[str, str], str] = {}
-        """And why."""
+        """The members that are expiring, each with the reason."""
         self._calm: tuple[LogIndex, Tick] | None = None
-        """While the machine has applied just so much, no member lapses before then. Heartbeats only put that off."""
+        """No session ends before this tick while the applied index stays at this value. Heartbeats only delay that."""
         for name, member_id, timeout_ms in self._members():
             self._of[name, member_id] = _Session(now, Tick(now + timeout_ms + grace_ms))
 
@@ -52,22 +52,23 @@ class Sessions:
             session.heard, session.deadline = now, Tick(max(session.deadline, now + timeout_ms))
 
     def is_expiring(self, name: str, member_id: str) -> bool:
-        """The session of the member is over; its expiry is not decided yet, as far as is known here."""
+        """Return whether the member's session has ended, and its expiry is not known to be decided yet."""
         return (name, member_id) in self._expiring
 
     def decided(self, name: str, member_id: str) -> None:
-        """The member's expiry is committed or refused: a member of that id has joined since."""
+        """Forget a member whose expiry was committed, or was rejected because a member with this id has since
+        joined."""
         self._expiring.pop((name, member_id), None)
         self._of.pop((name, member_id), None)
         self._calm = None
 
     def silence(self, name: str, member_id: str, now: Tick) -> int:
-        """Milliseconds since the member was heard, or since this coordinator began."""
+        """Return the milliseconds since the member's last heartbeat, or since this coordinator took over."""
         session = self._of.get((name, member_id))
         return 0 if session is None else now - session.heard
 
     def lapsed(self, now: Tick) -> list[tuple[str, str, str]]:
-        """(group, member, why) of the members that are to be expired; the same again until ``decided``."""
+        """Return (group, member, reason) for each member to expire. A member is listed until ``decided`` is called."""
         applied = self._machine.applied_index
         if self._calm is not None and self._calm[0] == applied and now < self._calm[1]:
             return []

@@ -1,9 +1,9 @@
-"""Tells the parts of a transaction that it has ended: partitions, and the coordinators of consumer groups.
+"""Delivers the end of a transaction (commit or abort) to its participants: partitions and group coordinators.
 
-    tell ──> one message to each node for all ends of one pass of the loop ──> its leaders append, or know already
+    tell ──> one request per node for all ends of one event loop pass ──> its leaders append, unless they have already
 
-Both ends. A part is told until it knows, whatever becomes of its leader meanwhile. One that is deleted needs to know
-nothing.
+This module has both the sending and the receiving side. Delivery is retried until the participant confirms it, across
+any change of its leader. A deleted participant is skipped.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ from raftmq.node.replica.local_partitions import LocalPartitions
 
 END_TRANSACTIONS = "raftmq.coordinator/EndTransactions"
 WITHIN_MS = 5_000
-"""That one message may take."""
+"""The timeout of one request."""
 PAUSE_MIN_S, PAUSE_MAX_S = 0.01, 1.0
-"""Before a part is told again; longer each time."""
+"""The bounds of the exponential backoff between attempts."""
 AT_ONCE = 1_000
-"""Ends in one message."""
+"""The maximum number of ends in one request."""
 
 Find = Callable[[], GroupId | None]
-"""The Raft group of a part, as of now; None: there is no such part any more. Raises LookupError while this node does
-not know of it, or of its topic."""
+"""A function that returns the current Raft group of a participant, or None if it was deleted. It raises LookupError
+while this node does not know the participant or its topic."""
 
 
 class TransactionEnds:
-    """`groups` coordinates consumer groups on this node."""
+    """Sends and applies transaction ends. `groups` is this node's consumer group coordinator."""
 
     def __init__(
         self, local_partitions: LocalPartitions, groups: Coordinator, forward: Forward, metadata: Metadata
@@ -60,19 +60,24 @@ class TransactionEnds:
         self.peer_methods = PeerMethods({END_TRANSACTIONS: self.handle})
 
     def may_be_numbered(self) -> bool:
-        """Whether all nodes understand ends that have a number, as far as this one knows."""
+        """Return whether all nodes support numbered ends, as far as this node knows."""
         return self._metadata.image.cluster_version >= features.NUMBERED_ENDS
 
     async def tell(
         self, end: End, coordinator: Term, partitions: Iterable[TopicPartition], groups: Iterable[str]
     ) -> None:
-        """Return when all parts know of `end`. Cancelled, it may have told some of them."""
+        """Return once all participants have applied `end`. If this is cancelled, some of them may have."""
 
         def message(names: Sequence[str] = ()) -> transactions_pb2.TransactionEnd:
             return transactions_pb2.TransactionEnd(
-                producer_id=end.producer_id, producer_epoch=end.epoch_after, commit=end.commit, groups=names,
-                coordinator_epoch=coordinator, is_new_epoch=end.epoch_after > end.epoch, number=end.number,
-            )  # fmt: skip
+                producer_id=end.producer_id,
+                producer_epoch=end.epoch_after,
+                commit=end.commit,
+                groups=names,
+                coordinator_epoch=coordinator,
+                is_new_epoch=end.epoch_after > end.epoch,
+                number=end.number,
+            )
 
         telling = [self._tell(message(), partial(self._partition, key)) for key in sorted(partitions)]
         telling += [self._tell(message([name]), partial(self._coordinator_of, name)) for name in sorted(groups)]
@@ -85,7 +90,7 @@ class TransactionEnds:
             pause_s = min(2 * pause_s, PAUSE_MAX_S)
 
     async def _try(self, message: transactions_pb2.TransactionEnd, find: Find) -> str:
-        """Empty: the part knows, or is gone; else why not."""
+        """Make one attempt. Return "" if the participant has the end or was deleted, and otherwise why it failed."""
         try:
             at = find()
         except LookupError:
@@ -98,7 +103,7 @@ class TransactionEnds:
         message.raft_group = at
         return await self._send(leader[0], message)
 
-    # -- where the parts are ---------------------------------------------------------------------------------------
+    # -- locating participants -------------------------------------------------------------------------------------
 
     def _partition(self, key: TopicPartition) -> GroupId | None:
         image = self._metadata.image
@@ -118,7 +123,7 @@ class TransactionEnds:
     # -- messages --------------------------------------------------------------------------------------------------
 
     async def _send(self, node: NodeId, message: transactions_pb2.TransactionEnd) -> str:
-        """Empty: done; else why not."""
+        """Send an end to `node`. Return "" on success, and otherwise why it failed."""
         if node == self._local_partitions.replicas.me.node:
             return await self._end(message, WITHIN_MS)
         answer: asyncio.Future[str] = asyncio.get_running_loop().create_future()
@@ -148,10 +153,10 @@ class TransactionEnds:
             if not told.done():
                 told.set_result(failure)
 
-    # -- the other end ---------------------------------------------------------------------------------------------
+    # -- peer method -----------------------------------------------------------------------------------------------
 
     async def handle(self, request: bytes, timeout_ms: int) -> bytes:
-        """Answer the coordinator of transactions that have parts here. Raises InvalidArgument."""
+        """Apply the ends that a transaction coordinator sends for participants led here. Raises InvalidArgument."""
         try:
             ends = transactions_pb2.EndTransactionsRequest.FromString(request).ends
         except DecodeError:
@@ -160,12 +165,16 @@ class TransactionEnds:
         return transactions_pb2.EndTransactionsResponse(failures=failures).SerializeToString()
 
     async def _end(self, message: transactions_pb2.TransactionEnd, timeout_ms: int) -> str:
-        """Empty: done; else why not."""
+        """Apply one end on this node. Return "" on success, and otherwise why it failed."""
         at = GroupId(message.raft_group)
         end = TransactionEnd(
-            ProducerId(message.producer_id), message.producer_epoch, message.commit, message.coordinator_epoch,
-            message.is_new_epoch, message.number,
-        )  # fmt: skip
+            ProducerId(message.producer_id),
+            message.producer_epoch,
+            message.commit,
+            message.coordinator_epoch,
+            message.is_new_epoch,
+            message.number,
+        )
         try:
             replica = self._local_partitions.replicas.group(at)
             if replica is None:

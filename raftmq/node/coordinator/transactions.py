@@ -1,15 +1,15 @@
-"""Coordinates the transactions whose Raft group this node leads: takes ids over, enlists parts, decides, and sees to it
-that every part hears of the end.
+"""The transaction coordinator. It takes over transactional ids, enlists participants, decides whether to commit or
+abort, and makes sure that every participant learns of the decision.
 
-    begin, enlist, end ──> Proposals ──> log ──applied──> answer
-                                            └─ decided ──> TransactionEnds.tell each part, again and again ──> Finish
+    begin, enlist, end ──> Proposals ──> log ──applied──> response
+                                            └─ decided ──> TransactionEnds.tell, with retries ──> Finish
 
-An end is answered once it is decided. The next transaction of the same user begins when all parts know of the last
-end; that is what its first ``enlist`` waits for. After a failover the new leader finds in its state what is open, and
-what has been decided and not finished, and goes on from there: a part that hears of an end twice has nothing to do.
+An ``end`` call returns once the decision is committed. The next transaction of the same producer starts when all
+participants have applied the previous end; its first ``enlist`` waits for that. After a failover, the new leader finds
+the open and the unfinished transactions in its state and continues them. Delivering an end twice has no effect.
 
-Time limits go by the log tick, which stands still without a leader: so no transaction is aborted because there was
-nobody to commit it.
+Timeouts use log time, which does not advance without a leader. So no transaction is aborted because there was no
+coordinator to commit it.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from raftmq.node.replica.local_partitions import LocalPartitions
 _log = structlog.get_logger(__name__)
 
 INTERVAL_S = 0.2
-"""How often open transactions are looked at, while there are any."""
+"""The interval between checks of open transactions, while there are any."""
 FORGOTTEN_MS = 7 * 24 * 3_600_000
-"""Log time after which an id that nobody uses is forgotten."""
+"""An unused transactional id is forgotten after this much log time."""
 FORGET_LOOK_MS = 60_000
 
 NewId = Callable[[], Awaitable[ProducerId]]
-"""A producer id that nobody has had."""
+"""A function that allocates a producer id that has never been used."""
 
 
 def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
@@ -53,21 +53,22 @@ def _encode(changes: Sequence[tuple[str, Change]]) -> tuple[int, bytes]:
 
 @dataclass(slots=True, eq=False)
 class _EndNotification:
-    """The parts of a transaction are being told its end."""
+    """Tracks the delivery of a transaction's end to its participants."""
 
     end: End
     is_over: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set once all parts know, or this node can do no more about it."""
+    """Set once all participants have the end, or this node can no longer deliver it."""
     task: asyncio.Task[None] | None = None
 
 
 class TransactionCoordinator:
-    """One per node; it acts for the ids that the node coordinates. ``run`` until cancelled.
+    """Coordinates the transactional ids whose internal partition this node leads. Each node has one instance.
 
-    Every call raises NotLeader, NoLeader, and DeadlineExceeded or LeadershipLost whose outcome is not known."""
+    Every call may raise NotLeader or NoLeader, and DeadlineExceeded or LeadershipLost with an unknown outcome.
+    """
 
     def __init__(self, local_partitions: LocalPartitions, ends: TransactionEnds, new_id: NewId, clock: Clock) -> None:
-        """`new_id`: without the mark of an owner."""
+        """`new_id` allocates producer ids without the bits that identify their owner."""
         self._local_partitions = local_partitions
         self._ends = ends
         self._new_id = new_id
@@ -78,18 +79,19 @@ class TransactionCoordinator:
         self._tending: dict[GroupId, asyncio.Task[None]] = {}
 
     def machine(self, at: GroupId) -> TransactionsMachine:
-        """The transactions that the Raft group `at` coordinates, as applied."""
+        """Return the applied state of the transactions in `at`."""
         machine = self._proposals.led(at).machine
         assert isinstance(machine, TransactionsMachine), f"group {at} coordinates no transactions"
         return machine
 
     async def confirmed(self, at: GroupId, timeout_ms: int) -> TransactionsMachine:
-        """The same, with everything that was answered before the call, by whatever node."""
+        """Like ``machine``, but after a read barrier, so it has everything that any node acknowledged before the
+        call."""
         await self._local_partitions.barrier(at, timeout_ms)
         return self.machine(at)
 
     def log_tick(self, at: GroupId) -> int:
-        """The log tick of this moment."""
+        """Return the current log time of `at`."""
         return self._proposals.led(at).stamp(self._clock.tick(), self._clock.wall_ms())[0]
 
     # -- calls -----------------------------------------------------------------------------------------------------
@@ -97,8 +99,11 @@ class TransactionCoordinator:
     async def begin(
         self, at: GroupId, name: str, expected: tuple[int, int] | None, limit_ms: int, new_id: NewId, timeout_ms: int
     ) -> Transaction:
-        """Take an id over. What is open under it is aborted first. `limit_ms`: of its transactions; `new_id`: of this
-        user. Raises FencedProducer, PreconditionFailed, and NotReady where the abort takes too long."""
+        """Take over a transactional id, and abort its open transaction first, if any.
+
+        `limit_ms` is the timeout of its transactions, and `new_id` allocates a producer id that the calling user owns.
+        Raises FencedProducer, PreconditionFailed, and NotReady if the abort takes too long.
+        """
         known = self.machine(at).transactions.get(name)
         if known is not None and known.state is State.OPEN and (expected is None or known.is_of(*expected)):
             await self._change(at, name, commands.Abort(await self._spare(known), *(expected or ())), timeout_ms)
@@ -118,10 +123,10 @@ class TransactionCoordinator:
         groups: Sequence[str],
         timeout_ms: int,
     ) -> None:
-        """These parts belong to the open transaction, or begin it. Raises FencedProducer, NotReady."""
+        """Add participants to the open transaction, or open one with them. Raises FencedProducer or NotReady."""
         known = await self._known(at, name, timeout_ms)
         if not known.is_of(*producer):
-            # One that was deposed without knowing it may not have heard of the present user.
+            # A leader that was deposed without knowing it may not have heard of the current producer.
             expect_user(await self._confirmed(at, name, timeout_ms), *producer)
         await self._until_told(at, name, timeout_ms)
         if not _has(await self._known(at, name, timeout_ms), producer, partitions, groups):
@@ -137,8 +142,10 @@ class TransactionCoordinator:
         groups: Sequence[str],
         timeout_ms: int,
     ) -> None:
-        """Raises FencedProducer or NotReady unless these parts belong to the open transaction. A quorum confirms it: of
-        transactions that keep their epoch, nothing else tells that one is over."""
+        """Raise FencedProducer or NotReady unless these participants belong to the open transaction.
+
+        This uses a read barrier, because nothing else shows that a transaction that keeps its epoch has ended.
+        """
         known = await self._confirmed(at, name, timeout_ms)
         expect_user(known, *producer)
         if not _has(known, producer, partitions, groups):
@@ -156,8 +163,8 @@ class TransactionCoordinator:
         commit: bool,
         keep_epoch: bool,
     ) -> Transaction:
-        """Commit, or abort. Raises FencedProducer, TransactionAborted, PreconditionFailed, and NotReady where the
-        transaction before takes too long to end."""
+        """Commit or abort the open transaction. Raises FencedProducer, TransactionAborted, PreconditionFailed, and
+        NotReady if the previous transaction takes too long to end."""
         known = await self._known(at, name, timeout_ms)
         if known.ended is not None and known.is_of(*producer) and not known.ended.is_of(*producer):
             await self._until_told(at, name, timeout_ms)
@@ -168,7 +175,7 @@ class TransactionCoordinator:
         return ended
 
     async def abort(self, at: GroupId, name: str, timeout_ms: int) -> bool:
-        """Abort whatever is open, and fence its user. Returns whether there was anything."""
+        """Abort the open transaction and fence its producer. Return whether one was open."""
         known = await self._confirmed(at, name, timeout_ms)
         if known.state is not State.OPEN:
             return False
@@ -177,18 +184,18 @@ class TransactionCoordinator:
         return True
 
     async def _known(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
-        """As this node has applied it. Raises UnknownTransaction, if a quorum says so."""
+        """Return the locally applied state of an id. Raises UnknownTransaction only after a read barrier."""
         return self.machine(at).transactions.get(name) or await self._confirmed(at, name, timeout_ms)
 
     async def _confirmed(self, at: GroupId, name: str, timeout_ms: int) -> Transaction:
-        """As a quorum confirms it. Raises UnknownTransaction."""
+        """Return the state of an id after a read barrier. Raises UnknownTransaction."""
         known = (await self.confirmed(at, timeout_ms)).transactions.get(name)
         if known is None:
             raise UnknownTransaction(f"there is no transactional id {name}", field="transaction.id")
         return known
 
     async def _spare(self, known: Transaction) -> ProducerId:
-        """A producer id of the same owner, where the epochs of the present one run out; else 0."""
+        """Return a new producer id of the same owner if the current one is running out of epochs, and otherwise 0."""
         if known.epoch + 3 < EPOCH_MAX:
             return ProducerId(0)
         return ProducerId(known.producer_id >> NUMBER_BITS << NUMBER_BITS | await self._new_id())
@@ -202,7 +209,7 @@ class TransactionCoordinator:
     # -- ends ------------------------------------------------------------------------------------------------------
 
     async def _until_told(self, at: GroupId, name: str, timeout_ms: int) -> None:
-        """Wait until all parts know of the last end. Raises NotReady where that takes longer."""
+        """Wait until all participants have applied the last end. Raises NotReady after `timeout_ms`."""
         known = self.machine(at).transactions.get(name)
         if known is None or not known.state.is_ending:
             return
@@ -213,7 +220,7 @@ class TransactionCoordinator:
             raise NotReady("the transaction before has yet to end everywhere", retry_after_ms=100) from None
 
     def _tell(self, at: GroupId, name: str, known: Transaction) -> _EndNotification:
-        """Begin to tell the parts of `known`, unless that is being done."""
+        """Start delivering the end of `known` to its participants, unless that is in progress."""
         assert known.ended is not None, "what is ending has an end"
         telling = self._telling.get((at, name))
         if telling is None or telling.end != known.ended:
@@ -225,12 +232,12 @@ class TransactionCoordinator:
         last = telling.end
         try:
             await self._ends.tell(last, self._proposals.led(at).node.term, known.partitions, known.groups)
-            # Whoever waits goes on in the same pass of the loop or later, and stands behind this in the log.
+            # Waiters resume in this pass of the loop or later, so their changes follow Finish in the log.
             telling.is_over.set()
             await self._proposals.change(
                 at, name, commands.Finish(last.producer_id, last.epoch, last.number), COMMAND_TIMEOUT_MS
-            )  # fmt: skip
-        except RaftmqError as error:  # another node goes on, or this one does so at its next look
+            )
+        except RaftmqError as error:  # the new leader continues, or this node does at its next check
             _log.info("the end of a transaction waits", transaction=name, reason=error.reason)
         finally:
             if self._telling.get((at, name)) is telling:
@@ -238,7 +245,7 @@ class TransactionCoordinator:
             telling.is_over.set()
 
     def open_ms(self) -> list[int]:
-        """For how long each transaction is open whose Raft group this node leads."""
+        """Return how long each open transaction that this node coordinates has been open."""
         found: list[int] = []
         for at, replica in self._local_partitions.replicas.coordinated.items():
             machine = replica.machine
@@ -262,9 +269,10 @@ class TransactionCoordinator:
                     task.cancel()
 
     def look(self) -> None:
-        """Once: abort what is open for too long, go on with ends, forget ids that nobody uses.
+        """Abort transactions that have timed out, resume delivering ends, and forget unused ids.
 
-        Each Raft group is tended by itself: one that has no quorum holds up none of the others."""
+        Each Raft group gets its own task, so that one without a quorum does not delay the others.
+        """
         for at, task in list(self._tending.items()):
             if task.done():
                 del self._tending[at]
@@ -297,7 +305,7 @@ class TransactionCoordinator:
         return due
 
     async def _tend(self, at: GroupId, due: list[tuple[str, Awaitable[object]]]) -> None:
-        """What fails is due again at the next look."""
+        """Run the work in `due`. Whatever fails becomes due again at the next check."""
         answers = await asyncio.gather(*(doing for _, doing in due), return_exceptions=True)
         for (name, _), answer in zip(due, answers, strict=True):
             if isinstance(answer, RaftmqError):
@@ -309,7 +317,7 @@ class TransactionCoordinator:
 def _has(
     known: Transaction, producer: tuple[int, int], partitions: Iterable[TopicPartition], groups: Iterable[str]
 ) -> bool:
-    """All of this belongs to the open transaction already."""
+    """Return whether all these participants already belong to the producer's open transaction."""
     return (
         known.state is State.OPEN
         and known.is_of(*producer)

@@ -1,8 +1,8 @@
-"""The console in the browser: one page at the node's http port, and the API that it uses.
+"""The web console: a single-page application on the node's HTTP port, and the JSON API that it uses.
 
-    browser ──POST /api/Queue/Redrive, JSON──> gateway ──> this node's calls, as a gRPC client's: routed, checked, noted
-       └──GET /, /static/...──> static/, which `make console` builds of web/
+    browser ──POST /api/Queue/Redrive, JSON──> gateway ──> dispatcher: routed, authorized and audited like a gRPC call
+       └──GET /, /static/...──> static/, which `make console` builds from web/
 
-Every method of ``raftmq.v1`` without streams can be called so, by any program. The page has no knowledge of its own: it
-shows what the services answer, and next to it the command that does the same.
+Any program can call every unary method of ``raftmq.v1`` in this way. The page has no logic of its own: it shows the
+responses of the services, next to the command that does the same.
 """

@@ -1,4 +1,4 @@
-"""Sessions of the console: a name and a password, and then a cookie that no script can read."""
+"""Console sessions. A user logs in with a name and a password, and gets an HttpOnly session cookie."""
 
 from __future__ import annotations
 
@@ -23,13 +23,17 @@ LOGOUT = full_name("Access.Logout")
 
 
 class Logins:
+    """Handles the console's login, logout and session requests."""
+
     def __init__(self, observed: NodeParts, gateway: Gateway) -> None:
         self._observed = observed
         self._gateway = gateway
 
     async def who(self, request: web.Request) -> web.Response:
-        """As whom the node knows the browser, and whether a login is needed. A session that does not count any more is
-        forgotten there: it would lock out who could sign in, or is known by a certificate."""
+        """Report who the browser is authenticated as, and whether it needs to log in.
+
+        An invalid session cookie is deleted, because it would lock out a user who could log in or has a certificate.
+        """
         name = self._cookie(request)
         try:
             caller, is_over = await caller_of(request, self._observed), False
@@ -51,7 +55,7 @@ class Logins:
         return response
 
     def _nodes(self) -> dict[str, object]:
-        """Which node this is, and where the others have their consoles: for when this one falls silent."""
+        """Return this node's id and the console addresses of the others, for use when this node stops responding."""
         config = self._observed.config
         others = [node for node in config.cluster.nodes if node.id != config.node_id]
         return {
@@ -74,7 +78,7 @@ class Logins:
         return response
 
     async def logout(self, request: web.Request) -> web.Response:
-        """The browser forgets its session, and the cluster ends it: somebody may have copied it."""
+        """Delete the session cookie, and revoke the session in the cluster, since it may have been copied."""
         name, calls = self._cookie(request), self._gateway.calls()
         token, response = request.cookies.get(name, ""), web.json_response({}, headers=NO_STORE)
         try:
@@ -92,7 +96,7 @@ class Logins:
         return response
 
     def _cookie(self, request: web.Request) -> str:
-        """Raises NotReady while the node starts."""
+        """Return the name of the session cookie. Raises NotReady while the node starts."""
         return session_cookie(request, self._gateway.calls().authenticator.cluster_id)
 
 

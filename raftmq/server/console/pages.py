@@ -13,7 +13,7 @@ from raftmq.version import __version__
 
 TYPES = {"js": "text/javascript", "css": "text/css", "html": "text/html", "svg": "image/svg+xml"}
 HEADERS = {
-    # Scripts and styles come from this node, and nothing else does: text of users that looks like a page stays text.
+    # Scripts and styles come from this node, and nothing else does: user data that looks like HTML stays text.
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; "
         "base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -52,7 +52,7 @@ class Console:
         body = self._files.get(name)
         if body is None:
             raise web.HTTPNotFound
-        # A browser asks again each time, and gets the file only after an upgrade.
+        # The browser revalidates each time, and downloads the file again only after an upgrade.
         etag = f'"{__version__}-{len(body)}-{hash(body) & 0xFFFFFFFF:x}"'
         headers = {**HEADERS, "ETag": etag, "Cache-Control": "no-cache"}
         if request.headers.get("If-None-Match") == etag:
@@ -61,7 +61,7 @@ class Console:
 
 
 def _files() -> dict[str, bytes]:
-    """The files of the page, by their path below ``static``."""
+    """Return the console's static files, by their path below ``static``."""
     found: dict[str, bytes] = {}
     folders = [("", resources.files("raftmq.server.console") / "static")]
     while folders:

@@ -1,12 +1,11 @@
-"""What operators see of a node: metrics, health and logs. Nothing here changes what a node does.
+"""Metrics, health checks and logs of a node. Nothing here changes what the node does.
 
-    GET /metrics   collecting: reads what the parts of the node have counted (on the event loop, microseconds a
-                   replica), then renders it on a thread of its own
-    GET /healthz   health: the process answers and its disk has not failed
-    GET /readyz    health: send it traffic, or why not
+    GET /metrics   ``collecting`` reads the counters of the node's parts on the event loop, in microseconds per
+                   replica. A separate thread renders them.
+    GET /healthz   ``health`` reports whether the process responds and its disk has not failed.
+    GET /readyz    ``health`` reports whether the node should get traffic, and why not.
+    log lines      ``logs`` writes through a bounded queue and a thread, so a blocked reader never blocks the node.
 
-    log lines      logs: a bounded queue and a thread, so that a sink that stops never stops the node
-
-The parts count for themselves, in plain integers and ``measure.Distribution``; none of them knows of Prometheus, and
-nothing is done per record.
+The parts keep their own counters, as plain integers and ``histogram.Distribution``. None of them depends on Prometheus,
+and nothing is done per record.
 """

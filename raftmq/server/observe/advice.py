@@ -1,7 +1,7 @@
-"""What a failure in the log means, and what to do about it: for the operator on call. Each kind of line has one entry.
+"""Advice for the operator on call: what each warning or error in the log means, and what to do about it.
 
-The advice is kept apart from the code that fails: it is better written in one file, in one style, and a test checks
-that no warning is without advice.
+The advice is kept in one file, apart from the code that logs, so that its style stays consistent. A test checks that
+every warning has advice.
 """
 
 from __future__ import annotations
@@ -9,202 +9,224 @@ from __future__ import annotations
 ADVICE = {
     # -- certificates
     "new certificates cannot be used": (
-        "the node goes on with those that it has, until they expire: 'raftmq certs list' shows what is in the files, "
-        "and they are read again every few seconds"
+        "The node keeps using its current certificates until they expire, and rereads the files every few seconds. "
+        "'raftmq certs list' shows what the files contain."
     ),
     "every user of this machine can read the key of this node": (
-        "whoever has it can pose as this node: 'chmod o= FILE', and if others may have read it, 'raftmq certs renew'"
+        "Anyone with the key can impersonate this node. Run 'chmod o= FILE', and 'raftmq certs renew' if others may "
+        "have read it."
     ),
     "every user of this machine can read the seed of access keys": (
-        "with it anybody can sign by any key: 'chmod o= FILE', and if others may have read it, replace the seed"
+        "Anyone with the seed can sign with any access key. Run 'chmod o= FILE', and replace the seed if others may "
+        "have read it."
     ),
     "the seed of an access key is missing": (
-        "this node refuses the key. Copy the file from a node that has the seed, and let this node's user read it; if "
-        "the seed was given up, 'raftmq user withdraw-key ID'"
+        "This node rejects the key. Copy the seed file from a node that has it, and make it readable for this node's "
+        "user. If the seed was retired, run 'raftmq user withdraw-key ID'."
     ),
     "keys of an issuer cannot be read": (
-        "its tokens are checked by the keys that were read last; without any, they are refused. Look at 'keys' of this "
-        "issuer in cluster.yml, and whether the node reaches that address"
+        "Its tokens are verified with the keys that were last read, and rejected if there are none. Check this "
+        "issuer's 'keys' in cluster.yml, and that the node can reach that address."
     ),
-    # -- RabbitMQ's clients
+    # -- AMQP and SQS
     "amqp consumers cancelled": (
-        "their queue cannot be read, for the reason given; clients were told, and most consume anew by themselves. "
-        "'raftmq explain' looks at the queue"
+        "Their queue cannot be read, for the reason given. The clients were notified, and most resubscribe "
+        "automatically. Use 'raftmq explain' to inspect the queue."
     ),
     "amqp acknowledgements came too late": (
-        "this node could not extend their leases in time, as it was stalled or cut off, or the group was moved by "
-        "'raftmq queue seek': the messages are delivered again"
+        "The messages will be redelivered. This node was stalled or cut off and could not extend their leases in time, "
+        "or 'raftmq queue seek' moved the group."
     ),
     "amqp queue gives way to another of its name": (
-        "nodes that could not reach each other have both made it, or a topic was given its name. Its messages are "
-        "gone, and its consumers were told. A durable queue is safe from that"
+        "Nodes that could not reach each other both declared this queue, or a topic was created with its name. Its "
+        "messages are lost, and its consumers were notified. This cannot happen to a durable queue."
     ),
-    "the amqp port failed with a bug": "one connection or queue is affected, and the node goes on. Report the trace",
-    "the sqs port failed with a bug": "one request or move task is affected, and the node goes on. Report the trace",
+    "the amqp port failed with a bug": (
+        "One connection or queue is affected, and the node keeps running. Please report the trace."
+    ),
+    "the sqs port failed with a bug": (
+        "One request or move task is affected, and the node keeps running. Please report the trace."
+    ),
     "sqs move task failed": (
-        "the messages that were not moved are still in the dead-letter queue. Mend what the reason names, and start "
-        "another task"
+        "The messages that were not moved are still in the dead-letter queue. Fix the cause given in the reason, and "
+        "start another task."
     ),
     # -- transactions
     "transaction aborted": (
-        "its program did not end it within the time limit that it had set: it has died, hangs, or needs a higher "
-        "'timeout_ms'. Nothing of the transaction counts, and whoever waited for it reads on"
+        "The producer did not end the transaction within its timeout: it has crashed, hangs, or needs a higher "
+        "'timeout_ms'. None of the transaction takes effect, and consumers that waited for it continue."
     ),
     "hanging transaction aborted": (
-        "somebody ended it by Kafka's tools in this partition, because no coordinator knew of it: as after a loss of "
-        "disks, or where a backup was put back. Look whether it was committed in other partitions"
+        "Someone aborted it in this partition with Kafka's tools, because no coordinator knew of it. That can happen "
+        "after disks are lost or a backup is restored. Check whether it was committed in other partitions."
     ),
     # -- replicas and leaders
     "quorum lost": (
-        "of these partitions too few replicas run to elect a leader: nothing is written or read there until the "
-        "nodes in 'away' are started again; 'raftmq cluster status' shows the rest"
+        "Too few replicas of these partitions are running to elect a leader. They cannot be read or written until the "
+        "nodes in 'away' are started again. See 'raftmq cluster status' for details."
     ),
     "leadership ended": (
-        "this node could not reach a majority of the replicas any more, and takes no records for the partition; "
-        "'quorum lost' follows if no other node could take over"
+        "This node can no longer reach a majority of the replicas, and accepts no records for the partition. 'quorum "
+        "lost' follows if no other node can take over."
     ),
     "replica halted": (
-        "this replica takes no further part, and the partition has one less to spare: run 'raftmq verify' on the "
-        "data directory of this node while it is stopped, then have the node repaired with an empty one"
+        "This replica has stopped, so the partition has less redundancy. Stop this node and run 'raftmq verify' on its "
+        "data directory. Then repair the node with an empty data directory."
     ),
     "damaged replica is rebuilt": (
-        "the other replicas have everything, and send it again: nothing is to be done, but a disk that damages "
-        "data once will do it again"
+        "The other replicas have all the data and are sending it again. No action is needed, but a disk that has "
+        "corrupted data once will do so again."
     ),
     "reading for a client failed": (
-        "what is stored here cannot be read, and clients are sent elsewhere: run 'raftmq verify' on the data "
-        "directory of this node while it is stopped"
+        "The data on this node cannot be read, so clients are sent to other nodes. Stop this node and run 'raftmq "
+        "verify' on its data directory."
     ),
     "a partition cannot be compacted": (
-        "what is stored here of it cannot be read: it is fetched from the other replicas again, or, where there are "
-        "too few, its log only grows. Run 'raftmq verify' on the data directory of this node while it is stopped"
+        "The partition's data on this node cannot be read. It is fetched from the other replicas again; if there are "
+        "too few of them, its log keeps growing. Stop this node and run 'raftmq verify' on its data directory."
     ),
     "reading the log failed": (
-        "what is stored here cannot be read for another replica: run 'raftmq verify' on the data directory of "
-        "this node while it is stopped"
+        "Data that another replica needs cannot be read on this node. Stop this node and run 'raftmq verify' on its "
+        "data directory."
     ),
     "snapshot not fetched": (
-        "the replica stays behind until another attempt succeeds, which comes by itself and goes on from there. "
-        "If it goes on, look at the node in 'source' and the network to it"
+        "The replica stays behind until a retry succeeds. Retries are automatic, and resume where this attempt "
+        "stopped. If this persists, check the node in 'source' and the network to it."
     ),
     "the other replicas contradict what is committed here": (
-        "acknowledged records may be lost with this log: keep a copy of the data directory. That takes a majority"
-        " of disks which lost data, or copies that do not fit together"
+        "Acknowledged records may be lost with this log, so keep a copy of the data directory. This happens only if a "
+        "majority of the disks lost data, or were restored from copies that do not match."
     ),
     "this disk was put back from an older copy: the node starts anew": (
-        "it has forgotten what it had promised, and gets everything from the others again: nothing is to be done "
-        "if a majority of them is well"
+        "The disk has lost votes and acknowledgements, so the node catches up from the others. No action is needed if "
+        "a majority of the nodes is healthy."
     ),
     "this disk was put back from an older copy: starting anew": (
-        "it has forgotten what it had promised, and gets everything from the others again: nothing is to be done "
-        "if a majority of them is well"
+        "The disk has lost votes and acknowledgements, so the node catches up from the others. No action is needed if "
+        "a majority of the nodes is healthy."
     ),
     "a disk was put back from an older copy": (
-        "the node in 'peer' starts anew, and gets everything from the others again: nothing is to be done if a "
-        "majority of them is well"
+        "The node in 'peer' restarts and catches up from the others. No action is needed if a majority of the nodes is "
+        "healthy."
     ),
     "recovering without a majority": (
-        "somebody ran 'raftmq cluster recover': what only the disks in 'given_up' had is lost"
+        "An operator ran 'raftmq cluster recover'. Data that existed only on the disks in 'given_up' is lost."
     ),
-    "leading without a majority": "somebody ran 'raftmq cluster recover': these groups go on with what this node has",
+    "leading without a majority": (
+        "An operator ran 'raftmq cluster recover'. These groups continue with the data on this node."
+    ),
     "this disk was given up: no replica here takes part any more": (
-        "the others recovered without it: stop this node, and have it repaired with an empty data directory"
+        "The other nodes recovered without this disk. Stop this node, and repair it with an empty data directory."
     ),
     # -- other nodes
     "this node knows no leader of the cluster": (
-        "it serves nobody until it hears of one: look whether a majority of the nodes runs, and whether this one "
-        "reaches them; 'raftmq cluster status' tells"
+        "It serves no clients until it hears from one. Use 'raftmq cluster status' to check that a majority of the "
+        "nodes is running, and that this node can reach them."
     ),
-    "process of a peer is gone": "that node ended, or was killed: its own log says why. It is to be started again",
+    "process of a peer is gone": "That node has exited or was killed. See its log for the cause, and start it again.",
     "peer stream refused": (
-        "no connection between these nodes yet, 'reason' says why; it is tried again all the time. If it goes on,"
-        " look whether the node runs, and at the network and the peer addresses in cluster.yml"
+        "These nodes are not connected yet; see 'reason'. The connection is retried continuously. If this persists, "
+        "check that the node is running, the network, and the peer addresses in cluster.yml."
     ),
-    "stream to a peer failed": "a bug in raftmq: the connection is made again. Please report it with this line",
+    "stream to a peer failed": (
+        "This is a bug in raftmq. The connection is reopened. Please report it, and include this line."
+    ),
     "message from a peer dropped": (
-        "another node sent what cannot be read: look whether both run the same version of raftmq"
+        "Another node sent a message that cannot be decoded. Check that both run the same version of raftmq."
     ),
-    "frame to a peer is too large": "a bug in raftmq: this was not sent. Please report it with this line",
+    "frame to a peer is too large": (
+        "This is a bug in raftmq. The frame was not sent. Please report it, and include this line."
+    ),
     # -- the disk
     "storage failed: this node stops": (
-        "what is on the disk cannot be trusted before it is looked at: see the system's log for the device, run "
-        "'raftmq verify' on the data directory, then start the node"
+        "The data on the disk cannot be trusted until it is checked. Look for device errors in the system log, run "
+        "'raftmq verify' on the data directory, and then start the node."
     ),
     "storage has run out: this node stops": (
-        "the data is sound, and 'error' says what there was too little of: where something restarts the node (its exit "
-        "code is 75), it goes on by itself once there is more"
+        "The data is intact, and 'error' names the resource that ran out. The node exits with code 75. If a supervisor "
+        "restarts it, it recovers automatically once the resource is available."
     ),
-    "this node cannot start": "'reason' says what is in the way, and what to do about it",
+    "this node cannot start": "See 'reason' for the cause and what to do about it.",
     "a broken invariant: this node stops": (
-        "a bug in raftmq, or damaged memory: start the node again, and please report it with this line"
+        "This is a bug in raftmq, or faulty memory. Start the node again. Please report it, and include this line."
     ),
     "this disk may have lost synced data: no votes in a group until it has caught up there": (
-        "the disk forgot what it had confirmed, as with a write cache that ignores syncs: nothing is to be done "
-        "now if a majority of the nodes is well"
+        "The disk lost writes that it had confirmed, for example because its write cache ignores fsync. No immediate "
+        "action is needed if a majority of the nodes is healthy."
     ),
     "storage is stalled; writes wait": (
-        "nothing is acknowledged here meanwhile, and 'reason' says why. If the disk is full, make room on it; if "
-        "it does not keep up, look for its other users, or spread the partitions"
+        "This node acknowledges nothing meanwhile; see 'reason'. If the disk is full, free some space. If it is too "
+        "slow, check what else uses it, or spread the partitions."
     ),
     "the file system does not say how much room it has": (
-        "a full disk would not be noticed in time: look whether the data directory is there and can be read"
+        "A full disk would not be detected in time. Check that the data directory exists and is readable."
     ),
     "the disk is slow": (
-        "each sync takes as long as 'sync_s', and every acknowledgement waits for one: look for other users of the "
-        "disk, and in the system's log for errors of the device. Other nodes take over what this one leads"
+        "Each sync takes 'sync_s' seconds, and every acknowledgement waits for one. Check what else uses the disk, and "
+        "look for device errors in the system log. Other nodes take over this node's leaderships."
     ),
     "nothing deleted gives its room back yet": (
-        "what is deleted gives its room back once there is enough to write what is in memory: free a little, by other "
-        "files on this disk, or restart the node"
+        "The space of deleted data is reclaimed only once there is enough free space to flush what is in memory. "
+        "Remove some other files from this disk, or restart the node."
     ),
-    "disk space level": "below 'floor' no records are taken here: delete topics, shorten retention, or add space",
-    "the data directory was open to other users": "its mode was taken back: look who else runs something there",
+    "disk space level": (
+        "This node accepts no records while free space is below 'floor'. Delete topics, shorten retention, or add "
+        "space."
+    ),
+    "the data directory was open to other users": (
+        "Its permissions were restricted again. Check who else has access to this machine."
+    ),
     "memory": (
-        "the node is near limits.memory_bytes, and refuses calls to stay below: send less at once, or allow it more"
+        "The node is close to limits.memory_bytes, and rejects calls to stay below it. Send less at once, or raise the "
+        "limit."
     ),
     # -- records and queues
     "partition is full": (
-        "records are refused, kept waiting or dropped, as the topic's overflow says: see 'behind' for the group "
-        "that is slowest. Have it read on, delete it, or allow the topic more depth"
+        "Records are rejected, blocked or dropped, according to the topic's overflow policy. 'behind' names the "
+        "slowest group. Let it catch up, delete it, or raise the topic's depth limit."
     ),
     "queue group is full": (
-        "records are refused, kept waiting or dropped, as the group's overflow says: add workers, or allow the "
-        "group more depth"
+        "Records are rejected, blocked or dropped, according to the group's overflow policy. Add workers, or raise the "
+        "group's depth limit."
     ),
     "circuit breaker open": (
-        "whatever the workers of this queue group do fails: it gets nothing until the pause is over. Look at the "
-        "workers"
+        "The workers of this queue group keep failing, so it gets no messages until the pause is over. Check the "
+        "workers."
     ),
     "dead letters wait": (
-        "they cannot be sent to their topic or exchange, 'detail' says why; they are kept, and it is tried again"
+        "They cannot be sent to their topic or exchange; see 'detail'. They are kept, and sending is retried."
     ),
     "an entry would be too large for the other nodes": (
-        "a call on a queue was refused for its size: settle fewer messages at once"
+        "A queue call was rejected because of its size. Settle fewer messages at once."
     ),
     "too many messages wait for others of their key": (
-        "one message holds up all later ones of its key: look at the workers that have it"
+        "One message blocks all later messages with its key. Check the workers that hold it."
     ),
     "a queue needs a record that cannot be read: the log stays": (
-        "nothing is removed from this partition until the record can be read: run 'raftmq verify' on the data "
-        "directory of this node while it is stopped"
+        "Nothing is removed from this partition until the record can be read. Stop this node and run 'raftmq verify' "
+        "on its data directory."
     ),
     "no more records are held for queues": (
-        "old records stay in the log until the queue group is done with some: let workers catch up, or redrive or"
-        " drop what is parked"
+        "Old records stay in the log until the queue group has finished some of them. Let the workers catch up, or "
+        "redrive or drop the parked messages."
     ),
     "records of a queue group are in no state, or in two": (
-        "a bug in raftmq, or damaged memory. Please report it with this line"
+        "This is a bug in raftmq, or faulty memory. Please report it, and include this line."
     ),
     # -- bugs
-    "a call failed with a bug": "the caller was told an internal error. Please report it with this line",
-    "a kafka request failed with a bug": "the client's connection was closed. Please report it with this line",
-    "a page failed with a bug": "a metric or a health check could not be answered. Please report it with this line",
-    "a port cannot be served": (
-        "its code is loaded for its first visitor, and that failed. If raftmq was upgraded or removed since this node "
-        "started, restart the node; else please report it with this line"
+    "a call failed with a bug": "The caller received an internal error. Please report it, and include this line.",
+    "a kafka request failed with a bug": "The client's connection was closed. Please report it, and include this line.",
+    "a page failed with a bug": (
+        "A metrics or health check request could not be served. Please report it, and include this line."
     ),
-    "cluster upkeep failed": "a bug in raftmq: it is tried again. Please report it with this line",
-    "driving operations failed": "a bug in raftmq: it is tried again. Please report it with this line",
-    "log lines were dropped: nobody took them": "whatever reads this log stood still",
+    "a port cannot be served": (
+        "The listener's code is loaded for its first client, and that failed. If raftmq was upgraded or removed since "
+        "this node started, restart the node. Otherwise please report it, and include this line."
+    ),
+    "cluster upkeep failed": "This is a bug in raftmq. The step is retried. Please report it, and include this line.",
+    "driving operations failed": (
+        "This is a bug in raftmq. The step is retried. Please report it, and include this line."
+    ),
+    "log lines were dropped: nobody took them": "The process that reads this log did not keep up.",
 }
-"""By the event of the log line. Added to warnings and errors."""
+"""Maps the event of a warning or error to the advice that is added to its log line."""

@@ -1,4 +1,4 @@
-"""Reads all metrics from a node's parts, which count as they work. A scrape costs microseconds for each replica."""
+"""Collects all metrics from the counters of a node's parts. A scrape costs microseconds per replica."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Judges a node's health, and says why. Pure functions from a `NodeState` to a `HealthReport`.
+"""Liveness and readiness checks, as pure functions from a `NodeState` to a `HealthReport`.
 
-*Live* means that a restart would not help; *ready* that clients are served well here. A node that reaches no quorum
-is live and not ready: restarting it would only make things worse.
+*Live* means that a restart would not help, and *ready* that the node can serve clients. A node that reaches no quorum
+is live but not ready, because restarting it would only make things worse.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from raftmq.common.frozen import frozen
 from raftmq.node.interfaces import DiskLevel
 
 SYNC_TIMEOUT_S = 10.0
-"""A write or sync that takes longer means that the disk hangs: nothing is acknowledged here meanwhile."""
+"""The disk counts as hung if a write or sync takes longer. The node acknowledges nothing meanwhile."""
 HALTED_NAMED = 3
-"""The most halted replicas that a report names."""
+"""A report names at most this many halted replicas."""
 
 _ROOM = {
     DiskLevel.AMPLE: "enough on the disk",
@@ -25,6 +25,8 @@ _ROOM = {
 
 @frozen
 class NodeState:
+    """A snapshot of everything that the health checks evaluate."""
+
     disk_open: bool = False
     formed: bool = False
     waiting: str = ""
@@ -33,13 +35,13 @@ class NodeState:
     controller: int | None = None
     """The node that leads the controller, as far as this node knows."""
     missing: str = ""
-    """If this node knows no such leader: which nodes do not answer, and what to do."""
+    """Which nodes do not respond and what to do about it, while this node knows no controller leader."""
     removed: bool = False
     """An operator has removed this node from the cluster."""
     trouble: str = ""
-    """What keeps this node from its part in the cluster until an operator acts."""
+    """The problem that keeps this node out of the cluster until an operator acts."""
     halted: tuple[tuple[str, str], ...] = ()
-    """Replicas that take no part any more, and why: they do not come back while this process lives."""
+    """The halted replicas, each with the reason. They stay halted until the process restarts."""
     serving: bool = False
     """The node listens for clients."""
     stopping: bool = False
@@ -48,13 +50,13 @@ class NodeState:
     busy_s: float = 0.0
     """How long the present write or sync has taken so far."""
     stalled: str = ""
-    """Why the present write has not even begun."""
+    """Why the current write could not start."""
     disk: DiskLevel = DiskLevel.AMPLE
 
 
 @frozen
 class HealthReport:
-    """``findings``: (what was checked, whether it is well, details), in the order in which a node starts."""
+    """The result of a health check. ``findings`` has (check, passed, details), in the order in which a node starts."""
 
     findings: tuple[tuple[str, bool, str], ...]
 
@@ -63,7 +65,7 @@ class HealthReport:
         return all(well for _, well, _ in self.findings)
 
     def __str__(self) -> str:
-        """A line for each finding, then "ok" or "not ok"."""
+        """Return one line for each finding, followed by "ok" or "not ok"."""
         lines = [f"[{'+' if well else '-'}] {name}: {details}" for name, well, details in self.findings]
         return "\n".join([*lines, "ok" if self.is_well else "not ok", ""])
 
@@ -74,6 +76,7 @@ def live(state: NodeState) -> HealthReport:
 
 
 def ready(state: NodeState) -> HealthReport:
+    """Return the report for /readyz."""
     return HealthReport((*live(state).findings, *_readiness(state)))
 
 
@@ -81,7 +84,7 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
     yield "disk", state.disk_open, "open" if state.disk_open else "not open yet"
     why = f"not in a cluster yet{': ' if state.waiting else ''}{state.waiting}"
     if state.removed:
-        yield "cluster", False, "this node was removed: stop it, or empty its data directory and add it anew"
+        yield "cluster", False, "this node was removed: stop it, or empty its data directory and add it again"
     elif state.trouble:
         yield "cluster", False, state.trouble
     else:
@@ -96,8 +99,8 @@ def _readiness(state: NodeState) -> Iterator[tuple[str, bool, str]]:
     hangs = state.busy_s > SYNC_TIMEOUT_S
     waits = f"are held back: {state.stalled}," if state.stalled else "the disk has not answered"
     yield "writes", not hangs, f"{waits} for {state.busy_s:.0f} s" if hangs else "come through"
-    # A full disk is no reason to send clients away: they can still read, which may make room, and other nodes may have
-    # no more room.
+    # A full disk is no reason to send clients away: they can still read, which may free space, and other nodes may be
+    # just as full.
     yield "room", True, _ROOM[state.disk]
     if state.stopping:
         yield "clients", False, "the node is stopping"

@@ -1,4 +1,4 @@
-"""The node's http port: aiohttp behind limits for clients that are slow, silent or many."""
+"""The node's HTTP server: aiohttp, with limits against slow, idle or too many clients."""
 
 from __future__ import annotations
 
@@ -19,25 +19,28 @@ from raftmq.server.observe.port import CONNECTIONS_MAX
 
 _log = structlog.get_logger(__name__)
 _nobody = logging.Logger("http", logging.CRITICAL + 1)
-"""aiohttp would log an error for each request that cannot be read, and whoever reaches the port may send millions."""
+"""This logger discards everything. aiohttp would log an error for each malformed request, and anyone who reaches the
+port can send millions."""
 
 REQUEST_BYTES_MAX = 8 * 1024
-"""Of the request line, and of each header."""
+"""The size limit of the request line, and of each header."""
 BODY_BYTES_MAX = 4 * 1024 * 1024
-"""A record that somebody types or pastes; programs with more speak gRPC."""
+"""This is enough for a record that a user types or pastes. Programs with larger requests use gRPC."""
 REQUEST_TIMEOUT_S = 5.0
-"""For all of the head."""
+"""The time in which a client must send the request line and all headers."""
 RESPONSE_TIMEOUT_S = 60.0
 IDLE_S = 75.0
 REQUESTS_MAX = 64
-"""Answered at the same time."""
+"""The maximum number of requests in flight."""
 
 Connection: TypeAlias = web.RequestHandler
 
 
 async def read_body(request: web.Request, most: int, take: Callable[[int], None] = lambda size: None) -> bytes:
-    """The body of a request, of which no more than `most` bytes are read. `take`: is told how many have come. Raises
-    MessageTooLarge."""
+    """Read and return the body of a request. Raises MessageTooLarge if it exceeds `most` bytes.
+
+    `take` is called with the size of each chunk that arrives.
+    """
     data = bytearray()
     if (request.content_length or 0) <= most:
         async for chunk in request.content.iter_any():
@@ -51,25 +54,31 @@ async def read_body(request: web.Request, most: int, take: Callable[[int], None]
 
 
 async def _name_server(_request: web.Request, response: web.StreamResponse) -> None:
-    """aiohttp would name its version and Python's to everybody."""
+    """Replace aiohttp's Server header, which would disclose its version and Python's."""
     response.headers["Server"] = "raftmq"
 
 
 class HttpServer:
-    """Serves `application`. `tls`: makes the context of new connections; None: plain text."""
+    """Serves `application`. `tls` creates the TLS context for new connections; without it, they are unencrypted."""
 
     def __init__(self, application: web.Application, tls: Callable[[], ssl.SSLContext] | None = None) -> None:
         application.middlewares.append(self._limited)
         application.on_response_prepare.append(_name_server)
         self._runner = web.AppRunner(
-            application, handle_signals=False, access_log=None, logger=_nobody, keepalive_timeout=IDLE_S,
-            shutdown_timeout=0.1, max_line_size=REQUEST_BYTES_MAX, max_field_size=REQUEST_BYTES_MAX,
-        )  # fmt: skip
+            application,
+            handle_signals=False,
+            access_log=None,
+            logger=_nobody,
+            keepalive_timeout=IDLE_S,
+            shutdown_timeout=0.1,
+            max_line_size=REQUEST_BYTES_MAX,
+            max_field_size=REQUEST_BYTES_MAX,
+        )
         self._listener = PortListener(self._accept, tls, REQUEST_TIMEOUT_S)
         self._silent: dict[Connection, None] = {}
-        """Connections without a request that is being answered, those that have been so for longest first."""
+        """The idle connections, with the one that has been idle longest first."""
         self._new: set[Connection] = set()
-        """Those that have yet to send their first request."""
+        """The connections that have not sent their first request yet."""
         self._answering = 0
 
     async def start(self, host: str, port: int) -> int:
@@ -78,7 +87,7 @@ class HttpServer:
         return await self._listener.start(host, port)
 
     async def take(self, sockets: list[socket.socket]) -> None:
-        """Instead of `start`: serve the connections of sockets that listen already. Raises OSError."""
+        """Serve sockets that are already listening, as an alternative to ``start``. Raises OSError."""
         await self._runner.setup()
         await self._listener.take(sockets)
 
@@ -101,7 +110,7 @@ class HttpServer:
         for ended in [silent for silent in self._silent if silent.transport is None and silent not in self._new]:
             del self._silent[ended]
         if len(self._silent) + self._answering >= CONNECTIONS_MAX and self._silent:
-            # A new client has something to ask. The one that has been silent for longest is the least likely to ask.
+            # A new client is about to send a request. The connection that has been idle longest is least likely to.
             self._end(next(iter(self._silent)))
         self._silent[connection] = None
         self._new.add(connection)
@@ -133,7 +142,7 @@ class HttpServer:
             raise
         except TimeoutError:
             return web.Response(status=504, text="this took too long\n")
-        except Exception as error:  # noqa: BLE001  one page that fails must cost neither the others nor the node
+        except Exception as error:  # noqa: BLE001  a failing page must not affect other pages or the node
             _log.error("a page failed with a bug", path=request.path, exc_info=error)
             return web.Response(status=500, text="this page failed; the node's log says why\n")
         finally:

@@ -1,6 +1,6 @@
-"""Counters that only grow, computed from numbers that come and go with replicas and with leaderships.
+"""Monotonic counters, computed from counts that appear and disappear with replicas and leaderships.
 
-Prometheus takes a falling counter for a counter that began anew at 0, and would add its whole value once more.
+Prometheus treats a decrease as a counter reset, and would count the whole remaining value again.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftmq.node.replica.replica import Replica
 OUTCOMES = tuple(counter for counter in Tally if counter not in (Tally.DELIVERED, Tally.HIDDEN))
 
 Place = tuple[str, str]
-"""(topic, queue group)."""
+"""A topic and the name of one of its queue groups."""
 _Reading = tuple[Term, Mapping[QueueId, Sequence[int]]]
 """The term of a partition's leader, and what each queue group of the partition had counted then."""
 _NOTHING = (0,) * len(Tally)
@@ -40,10 +40,10 @@ class Sum:
 
 
 class Outcomes:
-    """Counts what became of messages in partitions while this process led them.
+    """Counts the outcomes of messages (acknowledged, parked and so on) in partitions while this process leads them.
 
-    A queue group's counters are replicated with the rest of its state: they are older than the process, and the next
-    leader continues them. This process counts by how much they grew from one reading of a leadership to the next.
+    A queue group's counters are replicated with the rest of its state, so they predate the process, and the next leader
+    continues them. This class adds up how much they grow between two readings within one leadership.
     """
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class Outcomes:
 
 @dataclass(slots=True)
 class MonotonicCounters:
-    """All such counters of one process."""
+    """Holds all monotonic counters of one process."""
 
     terms_refused: Sum = field(default_factory=Sum)
     clock_jumps: Sum = field(default_factory=Sum)

@@ -1,4 +1,4 @@
-"""Log lines that never block the node: a bounded queue, and one thread that writes.
+"""Non-blocking logging: lines go into a bounded queue, and one thread writes them.
 
 The reader of a node's stderr may stop (a terminal on Ctrl-S, a pipe whose reader is stuck, a full disk behind it). A
 write to stderr then blocks, and the event loop must not wait for it. So lines are queued. When the queue is full, new
@@ -31,15 +31,15 @@ from raftmq.common.ids import CONTROLLER_GROUP, CONTROLLER_TOPIC, GroupId, NodeI
 from raftmq.server.observe.advice import ADVICE
 
 QUEUE_BYTES_MAX = 4 * 1024 * 1024
-"""Some ten thousand lines: the memory that a sink may cost when it takes no lines."""
+"""The queue holds at most this much while the reader is blocked, which is some ten thousand lines."""
 LINE_BYTES_MAX = 64 * 1024
 """Longer lines are cut."""
 PLACES_MAX = 10_000
-"""The most partitions whose names are remembered, for lines that come after their topic was deleted."""
+"""The names of at most this many partitions are cached, for lines that are logged after their topic was deleted."""
 Place = tuple[str, PartitionId]
 """A topic and its partition."""
 END_TIMEOUT_S = 1.0
-"""How long the process waits at its end for a sink that does not take the last lines."""
+"""How long the process waits on exit for the last lines to be written."""
 
 
 class LogSink:

@@ -1,7 +1,7 @@
-"""Every metric of a node: its name, kind, labels and meaning. All names are defined here.
+"""The catalogue of a node's metrics, with the name, type, labels and help text of each.
 
-Prometheus's conventions hold: base units (seconds, bytes), the unit last, ``_total`` behind counters only. Everything
-counts from the start of the process. Only a partition's leader reports its metrics, so that a cluster has each once.
+Names follow Prometheus conventions: base units (seconds, bytes), the unit last, and ``_total`` on counters only.
+Counters start with the process. Only a partition's leader reports its metrics, so that each appears once per cluster.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from raftmq.common.histogram import Spread
 
 
 class Kind(Enum):
+    """The Prometheus type of a metric."""
+
     COUNTER = "counter"
     GAUGE = "gauge"
     HISTOGRAM = "histogram"
@@ -26,6 +28,8 @@ class Kind(Enum):
 
 @frozen
 class Metric:
+    """Describes one metric."""
+
     name: str
     kind: Kind
     help: str
@@ -39,230 +43,271 @@ def _metric(kind: Kind, name: str, help: str, *labels: str) -> Metric:
 _counter, _gauge, _histogram = (partial(_metric, kind) for kind in Kind)
 
 # -- the node
-BUILD_INFO = _gauge("build_info", "Always 1; the version of raftmq.", "version")
-NODE_INFO = _gauge("node_info", "Always 1; who this node is.", "cluster", "node_id", "cluster_id", "store_id")
-NODE_READY = _gauge("node_ready", "1 where /readyz says so.")
-NODE_BOOT_COUNT = _gauge("node_boot_count", "How often this node has started on its disk.")
+BUILD_INFO = _gauge("build_info", "Always 1. The label gives the version of raftmq.", "version")
+NODE_INFO = _gauge(
+    "node_info", "Always 1. The labels identify this node.", "cluster", "node_id", "cluster_id", "store_id"
+)
+NODE_READY = _gauge("node_ready", "1 if /readyz reports that the node is ready.")
+NODE_BOOT_COUNT = _gauge("node_boot_count", "Number of times this node has started on its disk.")
 NODE_CERTIFICATE_EXPIRES = _gauge(
-    "node_certificate_expires_seconds", "When the node's certificate ends, in seconds since 1970; absent without TLS."
+    "node_certificate_expires_seconds", "Expiry of the node's certificate, in Unix time. Absent without TLS."
 )
 NODE_DISK_SUSPECT = _gauge("node_disk_suspect", "1 if synced writes were missing from the disk at this start.")
 NODE_LATENESS = _gauge(
-    "node_lateness_seconds", "How late this node's event loop may be: others wait so much longer for its leaders."
+    "node_lateness_seconds",
+    "Estimated lag of this node's event loop. Other nodes extend their election timeouts for its leaders by this much.",
 )
 LOG_LINES_DROPPED = _counter("log_lines_dropped_total", "Log lines lost because their reader did not keep up.")
 
 # -- calls and records
-CALLS = _counter("calls_total", "Calls that ended here, by reason (OK for an answer).", "method", "reason")
+CALLS = _counter("calls_total", "Calls completed on this node, by error reason, or OK.", "method", "reason")
 PRODUCED_BATCHES = _counter("produced_batches_total", "Batches acknowledged by this node as leader.", "topic")
 PRODUCED_RECORDS = _counter("produced_records_total", "Records acknowledged by this node as leader.", "topic")
 PRODUCED_BYTES = _counter("produced_bytes_total", "Payload bytes acknowledged by this node as leader.", "topic")
-GROUP_MEMBERS = _gauge("group_members", "Members of a consumer group, told by its coordinator.", "group")
+GROUP_MEMBERS = _gauge("group_members", "Members of a consumer group. Reported by its coordinator.", "group")
 GROUP_LAG_RECORDS = _gauge(
-    "group_lag_records", "Records that a consumer group has yet to read, told by its coordinator.",
-    "group", "topic", "partition",
-)  # fmt: skip
+    "group_lag_records",
+    "Records that a consumer group has not read yet. Reported by its coordinator.",
+    "group",
+    "topic",
+    "partition",
+)
 GROUP_LAG = _gauge(
-    "group_lag_seconds", "Since the first of them was appended; 0 where there is none.", "group", "topic", "partition"
+    "group_lag_seconds",
+    "Age of the oldest record that a consumer group has not read yet, or 0 if there is none.",
+    "group",
+    "topic",
+    "partition",
 )
-EXCHANGE_PUBLISHED = _counter("exchange_published_total", "Calls of Publish routed by this node.", "exchange")
-EXCHANGE_UNROUTABLE = _counter("exchange_unroutable_total", "Calls of Publish that reached no topic.", "exchange")
-EXCHANGE_APPENDED = _counter("exchange_appended_total", "Topics that took what was published, a call each.", "exchange")
-EXCHANGE_REFUSED = _counter("exchange_refused_total", "Topics that did not, or not all of it.", "exchange")
-AMQP_CONNECTIONS = _gauge("amqp_connections", "Connections at the port for RabbitMQ's clients.")
-AMQP_CONNECTIONS_BLOCKED = _gauge("amqp_connections_blocked", "Those that are not read, because their messages wait.")
-AMQP_CHANNELS = _gauge("amqp_channels", "Their channels.")
-AMQP_CONSUMERS = _gauge("amqp_consumers", "Their consumers.")
-AMQP_TEMPORARY_QUEUES = _gauge("amqp_temporary_queues", "Queues in this node's memory.")
-AMQP_TEMPORARY_QUEUE_BYTES = _gauge("amqp_temporary_queue_bytes", "What their messages take of it.")
-AMQP_MESSAGES = _counter(
-    "amqp_messages_total", "Messages of RabbitMQ's clients at this node, by what happened to them.", "event"
+EXCHANGE_PUBLISHED = _counter("exchange_published_total", "Publish calls routed by this node.", "exchange")
+EXCHANGE_UNROUTABLE = _counter("exchange_unroutable_total", "Publish calls that matched no topic.", "exchange")
+EXCHANGE_APPENDED = _counter(
+    "exchange_appended_total", "Topics that accepted a Publish call's records, counted once per call.", "exchange"
 )
-SQS_CONNECTIONS = _gauge("sqs_connections", "Connections at the port for SQS's clients.")
-SQS_POLLS = _gauge("sqs_polls", "Their calls of ReceiveMessage that are under way.")
-SQS_REQUESTS = _counter(
-    "sqs_requests_total", "Their requests, by operation and by the error that was answered.", "operation", "outcome"
+EXCHANGE_REFUSED = _counter(
+    "exchange_refused_total",
+    "Topics that rejected some or all of a Publish call's records, counted once per call.",
+    "exchange",
 )
-SQS_MESSAGES = _counter(
-    "sqs_messages_total", "Messages of SQS's clients at this node, by what happened to them.", "event"
+AMQP_CONNECTIONS = _gauge("amqp_connections", "Open AMQP connections.")
+AMQP_CONNECTIONS_BLOCKED = _gauge(
+    "amqp_connections_blocked", "AMQP connections that are not being read because of backpressure."
 )
-FETCHED_BATCHES = _counter("fetched_batches_total", "Batches given to consumers.", "topic")
-FETCHED_RECORDS = _counter("fetched_records_total", "Records given to consumers, in whole batches.", "topic")
-FETCHED_BYTES = _counter("fetched_bytes_total", "Payload bytes given to consumers.", "topic")
+AMQP_CHANNELS = _gauge("amqp_channels", "Open AMQP channels.")
+AMQP_CONSUMERS = _gauge("amqp_consumers", "Active AMQP consumers.")
+AMQP_TEMPORARY_QUEUES = _gauge("amqp_temporary_queues", "Temporary AMQP queues in this node's memory.")
+AMQP_TEMPORARY_QUEUE_BYTES = _gauge("amqp_temporary_queue_bytes", "Memory used by messages in temporary AMQP queues.")
+AMQP_MESSAGES = _counter("amqp_messages_total", "AMQP messages handled by this node, by event.", "event")
+SQS_CONNECTIONS = _gauge("sqs_connections", "Open SQS connections.")
+SQS_POLLS = _gauge("sqs_polls", "SQS ReceiveMessage calls in flight.")
+SQS_REQUESTS = _counter("sqs_requests_total", "SQS requests, by operation and outcome.", "operation", "outcome")
+SQS_MESSAGES = _counter("sqs_messages_total", "SQS messages handled by this node, by event.", "event")
+FETCHED_BATCHES = _counter("fetched_batches_total", "Batches sent to consumers.", "topic")
+FETCHED_RECORDS = _counter("fetched_records_total", "Records sent to consumers, counted in whole batches.", "topic")
+FETCHED_BYTES = _counter("fetched_bytes_total", "Payload bytes sent to consumers.", "topic")
 PRODUCE_LATENCY = _histogram(
     "produce_latency_seconds",
-    "Where a batch's time went until QUORUM or ALL acknowledged it: queue (until it had its place in the log), sync "
-    "(until the leader's disk had it), replication (until enough others had it). To the millisecond.",
+    "Time to acknowledge a batch with acks QUORUM or ALL, by stage: queue (until appended to the log), sync (until on "
+    "the leader's disk) and replication (until on enough followers). The resolution is one millisecond.",
     "stage",
 )
-PRODUCE_WAITING_BATCHES = _gauge("produce_waiting_batches", "Batches that wait for their acknowledgement.")
+PRODUCE_WAITING_BATCHES = _gauge("produce_waiting_batches", "Batches waiting for their acknowledgement.")
 QUEUE_RECORDS = _gauge(
     "queue_records",
-    "Records of queue groups in partitions led here: unseen, ready, waiting, leased, delayed, parked or done. Each is "
-    "in exactly one of these states: together they are as many as raftmq_queue_offsets.",
+    "Records of a queue group in partitions led by this node, by state: unseen, ready, waiting, leased, delayed, "
+    "parked or done. Each record is in exactly one state, so the states add up to raftmq_queue_offsets.",
     "topic",
     "group",
     "state",
 )
 QUEUE_OFFSETS = _gauge(
     "queue_offsets",
-    "Offsets from where a queue group began to the end, in partitions led here, without those at which it found that "
-    "transactions left no message.",
+    "Offsets from a queue group's start to the end of the log, in partitions led by this node. Excludes offsets at "
+    "which the group found that a transaction left no message.",
     "topic",
     "group",
 )
 QUEUE_VIOLATIONS = _gauge(
     "queue_violations",
-    "Replicas on this node, led here or not, in which the states of a queue group do not add up to its records: 0, or "
-    "a bug, or damaged memory; the log says more.",
+    "Replicas on this node, leaders or followers, in which the states of a queue group do not add up to its records. "
+    "Anything but 0 indicates a bug or faulty memory; see the log.",
     "topic",
     "group",
 )
 QUEUE_SETTLED = _counter(
     "queue_outcomes_total",
-    "What became of messages while their partition was led here: acked, released, retried, lease_expired, parked, "
-    "redriven, dropped, expired, cancelled, skipped, routed, overflowed, purged; and how often a breaker_opened. Read "
-    "as it is asked for: where a leadership begins, counting begins at the first reading.",
+    "Message outcomes in partitions led by this node: acked, released, retried, lease_expired, parked, redriven, "
+    "dropped, expired, cancelled, skipped, routed, overflowed, purged, and breaker_opened for circuit breakers. After "
+    "a leader change, counting starts at the first scrape.",
     "topic",
     "group",
     "outcome",
 )
 QUEUE_BREAKERS = _gauge(
     "queue_breakers",
-    "Partitions led here whose circuit breaker keeps a queue group back: open (it gets nothing) or trying (the pause "
-    "is over, it gets one message at a time until one succeeds).",
+    "Partitions led by this node in which a circuit breaker holds back a queue group, by state: open (no deliveries) "
+    "or trying (half-open: one message at a time until one succeeds).",
     "topic",
     "group",
     "state",
 )
-QUEUE_HELD = _gauge("queue_held_bytes", "Records that queues need and the log has lost, in partitions led here.")
-PRODUCE_MEMORY = _gauge("produce_memory_bytes", "Bytes of batches that wait for their acknowledgement.")
-PRODUCE_MEMORY_LIMIT = _gauge("produce_memory_limit_bytes", "Above this, produce is answered OVERLOADED.")
+QUEUE_HELD = _gauge(
+    "queue_held_bytes",
+    "Size of records kept for queues after their removal from the log, in partitions led by this node.",
+)
+PRODUCE_MEMORY = _gauge("produce_memory_bytes", "Size of the batches waiting for their acknowledgement.")
+PRODUCE_MEMORY_LIMIT = _gauge(
+    "produce_memory_limit_bytes", "Size of waiting batches above which produce calls fail with OVERLOADED."
+)
 REFUSED_RECORDS = _counter(
-    "depth_refused_records_total", "Records told QUEUE_FULL, once for each attempt.", "topic", "policy"
+    "depth_refused_records_total", "Records rejected with QUEUE_FULL, counted once per attempt.", "topic", "policy"
 )
 DROPPED_RECORDS = _counter(
     "depth_dropped_records_total",
-    "Records told OVERFLOW_DROPPED, or removed by the policy drop_oldest to make room.",
+    "Records dropped with OVERFLOW_DROPPED, or removed by the drop_oldest policy.",
     "topic",
     "policy",
 )
-MEMORY_USED = _gauge("memory_calls_bytes", "Bytes of requests, waiting batches and answers under way.")
-MEMORY_ALLOWED = _gauge("memory_calls_allowed_bytes", "What they may take of limits.memory_bytes; absent without it.")
-MEMORY_REFUSED = _counter("memory_refused_total", "Calls told MEMORY_PRESSURE.")
-QUOTA_REFUSED = _counter("quota_refused_total", "Requests told QUOTA_EXCEEDED.", "quota")
-QUOTA_DELAYED = _counter("quota_delayed_total", "Messages of streams that were held back for a quota.", "quota")
+MEMORY_USED = _gauge("memory_calls_bytes", "Memory used by requests, waiting batches and responses in flight.")
+MEMORY_ALLOWED = _gauge(
+    "memory_calls_allowed_bytes",
+    "Share of limits.memory_bytes that calls in flight may use. Absent without that limit.",
+)
+MEMORY_REFUSED = _counter("memory_refused_total", "Calls rejected with MEMORY_PRESSURE.")
+QUOTA_REFUSED = _counter("quota_refused_total", "Requests rejected with QUOTA_EXCEEDED.", "quota")
+QUOTA_DELAYED = _counter("quota_delayed_total", "Stream messages delayed by a quota.", "quota")
 
 # -- the disk
 STORAGE_QUEUE = _histogram("storage_queue_seconds", "How long a round of writes waited for the storage thread.")
 STORAGE_WRITE = _histogram("storage_write_seconds", "How long RocksDB took to apply the writes of one or more rounds.")
-STORAGE_SYNC = _histogram("storage_sync_seconds", "How long one sync of the write-ahead log took.")
-STORAGE_ROUNDS = _counter("storage_rounds_total", "Rounds written; rounds per sync is what group commit saves.")
-STORAGE_STALLS = _counter("storage_stalls_total", "Writes that RocksDB put off because it was behind.")
-STORAGE_QUEUED_ROUNDS = _gauge("storage_queued_rounds", "Rounds that wait for the storage thread now.")
-STORAGE_BUSY = _gauge("storage_busy_seconds", "Since when the write or sync under way is under way; 0 if none is.")
+STORAGE_SYNC = _histogram("storage_sync_seconds", "Duration of one sync (fsync) of the write-ahead log.")
+STORAGE_ROUNDS = _counter(
+    "storage_rounds_total", "Write rounds completed. Rounds per sync show the effect of group commit."
+)
+STORAGE_STALLS = _counter("storage_stalls_total", "Writes that RocksDB stalled because it was behind.")
+STORAGE_QUEUED_ROUNDS = _gauge("storage_queued_rounds", "Write rounds waiting for the storage thread.")
+STORAGE_BUSY = _gauge("storage_busy_seconds", "Elapsed time of the write or sync in progress, or 0 if there is none.")
 STORAGE_SIZE = _gauge("storage_size_bytes", "Size of all files in the data directory.")
 STORAGE_FREE = _gauge("storage_free_bytes", "Free space of the file system of the data directory.")
 STORAGE_CAPACITY = _gauge("storage_capacity_bytes", "Size of the file system of the data directory.")
-STORAGE_FLOOR = _gauge("storage_free_floor_bytes", "With less free space than this no records are taken.")
-STORAGE_LEVEL = _gauge("storage_level", "Room on the disk: 0 enough, 1 low (no produce), 2 full (nor replication).")
-TAIL_CACHE = _gauge("tail_cache_bytes", "Newest log entries that are held in memory.")
+STORAGE_FLOOR = _gauge("storage_free_floor_bytes", "Free space below which the node accepts no records.")
+STORAGE_LEVEL = _gauge(
+    "storage_level", "Disk space level: 0 enough, 1 low (no produce), 2 full (no replication either)."
+)
+TAIL_CACHE = _gauge("tail_cache_bytes", "Size of the newest log entries cached in memory.")
 
 # -- replicas of this node
 REPLICAS = _gauge("replicas", "Replicas on this node, by their role in their group.", "role")
 REPLICAS_SUSPECT = _gauge("replicas_suspect", "Replicas that do not vote until they have caught up.")
-REPLICAS_HALTED = _gauge("replicas_halted", "Replicas that take no part any more because of damage; see the log.")
+REPLICAS_HALTED = _gauge("replicas_halted", "Replicas that have stopped because of damage; see the log.")
 REPLICAS_APPLY_LAG = _gauge("replicas_apply_lag_entries", "Committed entries not yet applied, over all replicas.")
-CAMPAIGNS = _counter("campaigns_total", "Terms in which a replica of this node asked for votes.")
+CAMPAIGNS = _counter("campaigns_total", "Terms in which a replica on this node requested votes.")
 ELECTIONS_WON = _counter("elections_won_total", "Elections that a replica of this node won.")
-LEADERSHIPS_ENDED = _counter("leaderships_ended_total", "Leaderships that this node gave away or lost.")
+LEADERSHIPS_ENDED = _counter("leaderships_ended_total", "Leaderships that this node transferred or lost.")
 REPLICA_HALTS = _counter("replica_halts_total", "Replicas halted because of damage.")
 TERMS_REFUSED = _counter(
-    "terms_refused_total", "Messages dropped for a term that no honest cluster can have come to: somebody forges them."
+    "terms_refused_total", "Raft messages dropped because their term is implausibly high, which indicates forgery."
 )
-REPLICAS_DAMAGED = _gauge("replicas_damaged", "Replicas that are replaced because of damage, from other nodes.")
-REPLICA_RESTARTS = _counter("replicas_started_over_total", "Replicas found damaged, fetched from other nodes again.")
-CLOCK_JUMPS = _counter("clock_jumps_total", "Batches for which the wall clock was too far off to be believed.")
+REPLICAS_DAMAGED = _gauge("replicas_damaged", "Damaged replicas that are being rebuilt from other nodes.")
+REPLICA_RESTARTS = _counter("replicas_started_over_total", "Replicas found damaged and rebuilt from other nodes.")
+CLOCK_JUMPS = _counter("clock_jumps_total", "Batches for which the wall clock was too far off to be trusted.")
 
-SNAPSHOTS_SENT = _counter("snapshots_sent_total", "Snapshots for other nodes: begun, done, failed.", "step")
+SNAPSHOTS_SENT = _counter(
+    "snapshots_sent_total", "Snapshots sent to other nodes, by step: begun, done or failed.", "step"
+)
 SNAPSHOTS_SENT_BYTES = _counter("snapshots_sent_bytes_total", "Entries and state sent in snapshots.")
-SNAPSHOTS_SENDING = _histogram("snapshots_sending_seconds", "How long it took to send a snapshot that was done.")
+SNAPSHOTS_SENDING = _histogram("snapshots_sending_seconds", "Time taken to send a complete snapshot.")
 SNAPSHOTS_INSTALLED = _counter(
     "snapshots_installed_total",
-    "Snapshots for replicas of this node: begun, done, failed (the next one goes on).",
+    "Snapshots installed on this node, by step: begun, done or failed. The next attempt resumes a failed one.",
     "step",
 )
 SNAPSHOTS_RECEIVED_BYTES = _counter("snapshots_received_bytes_total", "Entries and state received in snapshots.")
-SNAPSHOTS_INSTALLING = _histogram("snapshots_installing_seconds", "How long it took to fetch one, and to write it.")
+SNAPSHOTS_INSTALLING = _histogram("snapshots_installing_seconds", "Time taken to fetch and write a snapshot.")
 
 # -- partitions that this node leads
 PARTITIONS_UNDER_REPLICATED = _gauge(
-    "partitions_under_replicated", "Groups led here with a replica that is not in sync."
+    "partitions_under_replicated", "Partitions led by this node with a replica that is not in sync."
 )
 PARTITIONS_REFUSING = _gauge(
-    "partitions_below_min_in_sync", "Groups led here with too few replicas in sync: produce is refused."
+    "partitions_below_min_in_sync",
+    "Partitions led by this node that reject records because too few replicas are in sync.",
 )
-PARTITION_REPLICAS = _gauge("partition_replicas", "Voters of the partition.", "topic", "partition")
-PARTITION_IN_SYNC = _gauge("partition_in_sync_replicas", "Voters in sync, the leader among them.", "topic", "partition")
+PARTITION_REPLICAS = _gauge("partition_replicas", "Voting replicas of the partition.", "topic", "partition")
+PARTITION_IN_SYNC = _gauge(
+    "partition_in_sync_replicas", "Voting replicas in sync (ISR), including the leader.", "topic", "partition"
+)
 PARTITION_COMMIT_LAG = _gauge(
-    "partition_commit_lag_entries", "Entries that the leader has and no quorum confirmed yet.", "topic", "partition"
+    "partition_commit_lag_entries", "Entries in the leader's log that are not committed yet.", "topic", "partition"
 )
 PARTITION_LAG = _gauge(
-    "partition_lag_entries", "Entries that a member is behind its leader.", "topic", "partition", "follower"
+    "partition_lag_entries", "Entries by which a follower lags behind its leader.", "topic", "partition", "follower"
 )
 PARTITION_LOG_START = _gauge("partition_log_start_offset", "First offset that can be read.", "topic", "partition")
 PARTITION_COMPACTED = _gauge(
     "partition_compacted_offset",
-    "Before it only the newest record of each key is left, if the topic is compacted.",
+    "Offset before which log compaction has left only the latest record per key.",
     "topic",
     "partition",
 )
 PARTITION_COMPACTED_BYTES = _gauge(
-    "partition_compacted_bytes", "What these records take on the leader's disk.", "topic", "partition"
+    "partition_compacted_bytes", "Size of the compacted records on the leader's disk.", "topic", "partition"
 )
 PARTITION_DEPTH = _gauge(
-    "partition_depth_records", "Depth of a partition that has a limit, see DepthLimit.", "topic", "partition"
+    "partition_depth_records", "Depth of a partition that has a depth limit.", "topic", "partition"
 )
 PARTITION_HIGH_WATERMARK = _gauge(
-    "partition_high_watermark_offset", "First offset that consumers do not see yet.", "topic", "partition"
+    "partition_high_watermark_offset", "First offset that is not visible to consumers yet.", "topic", "partition"
 )
 
 # -- transactions that this node coordinates
-TRANSACTIONS_OPEN = _gauge("transactions_open", "Transactions that are open.")
+TRANSACTIONS_OPEN = _gauge("transactions_open", "Open transactions that this node coordinates.")
 TRANSACTION_OLDEST = _gauge(
-    "transactions_oldest_open_seconds", "How long the oldest of them is open: readers of its partitions wait for it."
+    "transactions_oldest_open_seconds",
+    "Age of the oldest open transaction that this node coordinates. Consumers of its partitions wait for it.",
 )
 
 # -- the cluster, as this node sees it
-CONTROLLER_KNOWN = _gauge("controller_known", "1 where this node knows who leads the controller.")
-CONTROLLER_LEADER = _gauge("controller_leader", "1 where this node leads the controller.")
-METADATA_INDEX = _gauge("metadata_log_index", "Log index of the newest change of the metadata that is applied here.")
+CONTROLLER_KNOWN = _gauge("controller_known", "1 if this node knows the controller leader.")
+CONTROLLER_LEADER = _gauge("controller_leader", "1 if this node is the controller leader.")
+METADATA_INDEX = _gauge("metadata_log_index", "Log index of the latest metadata change applied on this node.")
 CLUSTER_NODES = _gauge(
-    "cluster_nodes", "Nodes that have registered; fenced: the controller does not hear them.", "state"
+    "cluster_nodes", "Registered nodes, by state: live, or fenced if the controller does not hear them.", "state"
 )
-CLUSTER_VERSION = _gauge("cluster_version", "What nodes may write for each other to read.")
+CLUSTER_VERSION = _gauge(
+    "cluster_version", "Cluster version in use, which determines the formats that nodes may write."
+)
 CLUSTER_VERSION_NEWEST = _gauge(
     "cluster_version_newest",
-    "The newest that any node understands: while it is above the cluster's, others hold it back.",
+    "Highest cluster version that any node supports. It exceeds the version in use until an upgrade is complete.",
 )
 CLUSTER_PARTITIONS = _gauge("cluster_partitions", "Partitions of all topics.")
-CLUSTER_LEADERLESS = _gauge("cluster_partitions_leaderless", "Partitions of which this node knows no leader.")
-NODE_SILENCE = _gauge("node_silence_seconds", "Time since the node was heard last.", "peer")
+CLUSTER_LEADERLESS = _gauge("cluster_partitions_leaderless", "Partitions for which this node knows no leader.")
+NODE_SILENCE = _gauge("node_silence_seconds", "Time since the peer was last heard.", "peer")
 
 # -- links to and from other nodes
-LINK_UP = _gauge("link_up", "1 where the stream to the node is accepted.", "peer", "channel")
-LINK_FRAMES = _counter("link_frames_total", "Frames queued for the node.", "peer", "channel")
-LINK_MESSAGES = _counter("link_messages_total", "Messages sent, each of one or more frames.", "peer", "channel")
-LINK_BYTES = _counter("link_bytes_total", "Bytes sent.", "peer", "channel")
-LINK_DROPPED = _counter("link_dropped_frames_total", "Frames dropped: stream down or queue full.", "peer", "channel")
-LINK_CONNECTS = _counter("link_connects_total", "How often the stream was accepted.", "peer", "channel")
-LINK_OVERFLOWS = _counter(
-    "link_overflows_total", "How often the queue was full, and the stream cut.", "peer", "channel"
+LINK_UP = _gauge("link_up", "1 if the stream to the peer is established.", "peer", "channel")
+LINK_FRAMES = _counter("link_frames_total", "Frames queued for the peer.", "peer", "channel")
+LINK_MESSAGES = _counter(
+    "link_messages_total", "Messages sent to the peer, each with one or more frames.", "peer", "channel"
 )
-LINK_QUEUED_PIECES = _gauge("link_queued_pieces", "Parts of frames that wait to be sent.", "peer", "channel")
-LINK_QUEUED_BYTES = _gauge("link_queued_bytes", "Bytes that wait to be sent.", "peer", "channel")
-INBOUND_STREAMS = _counter("inbound_streams_total", "Streams of other nodes accepted.")
-INBOUND_REFUSED = _counter("inbound_refused_streams_total", "Streams refused: another cluster, node, boot or protocol.")
+LINK_BYTES = _counter("link_bytes_total", "Bytes sent to the peer.", "peer", "channel")
+LINK_DROPPED = _counter("link_dropped_frames_total", "Frames dropped: stream down or queue full.", "peer", "channel")
+LINK_CONNECTS = _counter(
+    "link_connects_total", "Number of times the stream to the peer was established.", "peer", "channel"
+)
+LINK_OVERFLOWS = _counter(
+    "link_overflows_total",
+    "Number of times the stream to the peer was reset because its send queue was full.",
+    "peer",
+    "channel",
+)
+LINK_QUEUED_PIECES = _gauge("link_queued_pieces", "Parts of frames waiting to be sent to the peer.", "peer", "channel")
+LINK_QUEUED_BYTES = _gauge("link_queued_bytes", "Bytes waiting to be sent to the peer.", "peer", "channel")
+INBOUND_STREAMS = _counter("inbound_streams_total", "Streams accepted from other nodes.")
+INBOUND_REFUSED = _counter(
+    "inbound_refused_streams_total", "Streams rejected because of a wrong cluster, node, boot count or protocol."
+)
 INBOUND_MESSAGES = _counter("inbound_messages_total", "Messages from other nodes.")
 INBOUND_BYTES = _counter("inbound_bytes_total", "Bytes from other nodes.")
 INBOUND_FAULTS = _counter("inbound_faults_total", "Parts of messages dropped as malformed.")
@@ -285,7 +330,7 @@ class Readings:
         self._values: dict[Metric, list[tuple[list[str], float | Spread]]] = {}
 
     def put(self, metric: Metric, value: float | Spread, *labels: object) -> None:
-        """`labels` in the order of ``metric.labels``. A histogram has a `Spread`."""
+        """Record a value, with `labels` in the order of ``metric.labels``. The value of a histogram is a `Spread`."""
         assert isinstance(value, Spread) == (metric.kind is Kind.HISTOGRAM), metric.name
         assert len(labels) == len(metric.labels), metric.name
         self._values.setdefault(metric, []).append(([str(label) for label in labels], value))
@@ -305,7 +350,7 @@ class Readings:
 
 
 def _buckets(spread: Spread) -> list[tuple[str, float]]:
-    """Prometheus counts each value in every bucket that is large enough for it."""
+    """Return the cumulative buckets that Prometheus expects."""
     buckets = []
     count = 0
     for bound, more in zip([*map(str, spread.bounds), "+Inf"], spread.counts, strict=True):

@@ -1,4 +1,4 @@
-"""The parts of a node that its metrics and health are read from, as they come up."""
+"""Gives metrics, health checks and the console access to the parts of a node, as these come up."""
 
 from __future__ import annotations
 
@@ -28,7 +28,8 @@ if TYPE_CHECKING:
 
 @dataclass(slots=True)
 class NodeParts:
-    """Filled in by the node while it starts; a part that is None does not exist yet. Read on the event loop only."""
+    """The parts of a node, filled in during startup. A part is None until it exists. Use this on the event loop
+    only."""
 
     config: NodeConfig
     counts: CallCounts

@@ -1,4 +1,4 @@
-"""The pages of the http port: /metrics, /healthz and /readyz; others may be added, as the console is."""
+"""The HTTP endpoints /metrics, /healthz and /readyz. Other routes, such as the console's, can be added."""
 
 from __future__ import annotations
 
@@ -32,8 +32,10 @@ AddRoutes = Callable[[web.UrlDispatcher], None]
 
 
 class Pages:
+    """Serves the metrics and health endpoints of one node."""
+
     def __init__(self, observed: NodeParts, further: AddRoutes | None = None) -> None:
-        """`further`: adds the routes of other pages."""
+        """`further` adds the routes of other pages."""
         self._observed = observed
         self._own = CollectorRegistry(auto_describe=False)
         ProcessCollector(registry=self._own)
@@ -61,13 +63,13 @@ class Pages:
     def _admitted(
         self, page: Callable[[web.Request], Awaitable[web.Response]]
     ) -> Callable[[web.Request], Awaitable[web.Response]]:
-        """`page`, for those who may see it."""
+        """Wrap `page` so that only authorized clients get it."""
 
         async def respond(request: web.Request) -> web.Response:
             error = await self._rejection(request)
             if error is None:
                 if (caller := by_connection(request)).kind is CallerKind.USER and self._observed.node_core is not None:
-                    # Where there are no permissions yet, this notes whom they would refuse.
+                    # While ACLs are not enforced, this records whom they would deny.
                     self._observed.node_core.dispatcher.dry_run_acl(DESCRIBE_CLUSTER, caller)
                 return await page(request)
             text = f"{error.message}\n"
@@ -78,8 +80,11 @@ class Pages:
         return respond
 
     async def _rejection(self, request: web.Request) -> RaftmqError | None:
-        """Return why a visitor may not see all pages; None: the visitor may. Where there are permissions, they need
-        ``cluster describe``; an administrator's certificate, or the node's own, is enough while the node starts."""
+        """Return the error for a client that may not see all pages, or None if it may.
+
+        With ACLs enabled, a client needs ``cluster describe``. An administrator's certificate or the node's own is
+        enough, even while the node starts.
+        """
         permissions, caller = self._observed.config.cluster.permissions, by_connection(request)
         if permissions is None:
             if caller is not ANONYMOUS or not request.secure:
@@ -107,7 +112,7 @@ class Pages:
         return _response(health.live(self._observed.state()))
 
     async def _readyz(self, request: web.Request) -> web.Response:
-        """Without the reasons, which name partitions and nodes, for those who may not see all pages."""
+        """Report readiness. Unauthorized clients do not get the reasons, which name partitions and nodes."""
         report = health.ready(self._observed.state())
         if await self._rejection(request) is None:
             return _response(report)

@@ -1,5 +1,7 @@
-"""The node's http port. It listens from before the node's disk is open until after it is closed, but its pages are
-loaded for its first visitor: aiohttp and Prometheus's library take 15 MB, and as long to import as a third of all else.
+"""The node's HTTP listener. It is open from before the disk is opened until after it is closed.
+
+The pages are loaded for the first client, because aiohttp and the Prometheus library take 15 MB, and a third as long to
+import as everything else.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ if TYPE_CHECKING:
     from raftmq.server.observe.pages import AddRoutes, Pages
 
 CONNECTIONS_MAX = 128
-"""Open at the same time. Of more, the connection that has been silent for longest ends."""
+"""The maximum number of open connections. Beyond it, the connection that has been idle longest is closed."""
 
 
 class HttpPort:
@@ -48,7 +50,7 @@ class HttpPort:
             pages.close()
 
     def _load(self) -> Pages:
-        """Takes longer than the event loop may stand still."""
+        """Import and build the pages. This runs on a thread, because it would block the event loop for too long."""
         from raftmq.server.observe.pages import Pages
 
         return Pages(self._observed, None if self._further is None else self._further())

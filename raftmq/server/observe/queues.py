@@ -1,4 +1,4 @@
-"""Metrics of queue groups: sums over a topic's partitions, and whether each group's numbers add up."""
+"""Collects the metrics of queue groups, summed over a topic's partitions, and checks that their counts add up."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _log = structlog.get_logger(__name__)
 
 STATES = ("ready", "waiting", "leased", "delayed", "parked")
 Sums = Counter[tuple[str, ...]]
-"""By the labels of a metric."""
+"""Totals, keyed by the label values of a metric."""
 
 
 def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None:
@@ -52,9 +52,11 @@ def collect(readings: Readings, node_core: NodeCore, outcomes: Outcomes) -> None
             outcomes.read(replica, counted)
     readings.put(metrics.QUEUE_HELD, held)
     for sums, metric in (
-        (records, metrics.QUEUE_RECORDS), (offsets, metrics.QUEUE_OFFSETS), (breakers, metrics.QUEUE_BREAKERS),
+        (records, metrics.QUEUE_RECORDS),
+        (offsets, metrics.QUEUE_OFFSETS),
+        (breakers, metrics.QUEUE_BREAKERS),
         (violations, metrics.QUEUE_VIOLATIONS),
-    ):  # fmt: skip
+    ):
         for names, count in sorted(sums.items()):
             readings.put(metric, count, *names)
     for labels, totals in sorted(outcomes.totals(violations).items()):

@@ -1,4 +1,4 @@
-"""Who asks at the http port: a session of the console, a password, a token or a certificate, as at the client port."""
+"""Authenticates HTTP clients by a console session, a password, a token or a certificate, like the gRPC listener."""
 
 from __future__ import annotations
 
@@ -12,25 +12,29 @@ from raftmq.server.observe.observed import NodeParts
 
 
 def session_cookie(request: web.Request, cluster_id: str) -> str:
-    """The name of the cookie. Cookies belong to a host, whatever the port: so each cluster there has its own. Browsers
-    take one that is called ``__Host-`` from this very host alone, and over TLS."""
+    """Return the name of the session cookie.
+
+    Cookies belong to a host regardless of the port, so the name includes the cluster id. Browsers accept a ``__Host-``
+    cookie only from this exact host, and only over TLS.
+    """
     return f"{'__Host-' if request.secure else ''}raftmq-{cluster_id}"
 
 
 def by_connection(request: web.Request) -> Caller:
-    """Who is there by the client's certificate."""
+    """Return the caller that the client's certificate identifies."""
     return by_certificate(None if request.transport is None else request.transport.get_extra_info("peercert"))
 
 
 def shows_own_certificate(request: web.Request, observed: NodeParts) -> bool:
-    """Whether this node's own certificate is shown, as 'raftmq up' does when it asks how the node is."""
+    """Return whether the client presents this node's own certificate, as 'raftmq up' does for its health checks."""
     certificate = (request.transport and request.transport.get_extra_info("peercert")) or {}
     own = node_name(observed.config.node_id, observed.config.cluster.cluster)
     return ("DNS", own) in certificate.get("subjectAltName", ())
 
 
 async def caller_of(request: web.Request, observed: NodeParts) -> Caller:
-    """Raises Unauthenticated where nothing counts of what is shown, and NotReady while the node starts."""
+    """Authenticate a request. Raises Unauthenticated if it has credentials and none is valid, and NotReady while the
+    node starts."""
     node_core = observed.node_core
     if node_core is None:
         raise NotReady("this node is still starting, and knows no users yet")

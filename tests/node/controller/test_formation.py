@@ -83,7 +83,7 @@ def test_without_a_leader_a_replaced_disk_says_what_to_do_where_nodes_are_away_o
     led = reason(decided(replica(3, 999), {1: cluster.answer(replica(1), has_controller=True)}))
     assert "cluster recover" not in led
     leaderless = reason(decided(replica(3, 999), {1: cluster.answer(replica(1))}))
-    assert "start the nodes that are away" in leaderless
+    assert "start the nodes that are down" in leaderless
     assert "'raftmq cluster recover'" in leaderless
     vacant = reason(decided(replica(3, 999), {1: cluster.answer(replica(1), vacant_nodes=[3])}))
     assert "Run 'raftmq cluster repair-node 3'" in vacant

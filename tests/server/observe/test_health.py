@@ -42,7 +42,7 @@ def test_a_node_that_has_just_begun_says_all_that_is_missing() -> None:
         (replace(WELL, formed=False, waiting="node 3 is away"), "cluster: not in a cluster yet: node 3 is away"),
         (
             replace(WELL, removed=True),
-            "cluster: this node was removed: stop it, or empty its data directory and add it anew",
+            "cluster: this node was removed: stop it, or empty its data directory and add it again",
         ),
         (replace(WELL, trouble="this node is refused: upgrade it"), "cluster: this node is refused: upgrade it"),
         (replace(WELL, replicas_open=False), "replicas: not open yet"),
