@@ -1,5 +1,4 @@
-"""Recovers Raft groups that have lost their majority for good. Any remaining node can drive the recovery: the node that
-the operator asks.
+"""Recovers Raft groups that have permanently lost their majority. The node that the operator calls drives this.
 
     survey ──> plan ──(an operator agrees to this very plan)──> survey ──> the same plan? ──> metadata, then partitions
 
@@ -10,8 +9,8 @@ stay without a leader, as before: the next plan contains them.
 **While a lost node is merely cut off**, no group may be recovered without it, or two histories would go on. No node can
 know for certain that a disk is lost. So an operator who agrees to a plan confirms that its disks are gone, and the plan
 is refused while one of these disks answers or any remaining node hears it. If such a disk comes back later, every node
-that knows of the recovery drops its frames (``refuses``) and informs it. So the disk's node stops by itself, even if
-another disk that was given up is back with it.
+that knows of the recovery drops its frames (``refuses``) and informs it. So the disk's node stops automatically, even
+if another disk that was given up is back with it.
 """
 
 from __future__ import annotations
@@ -23,7 +22,6 @@ from contextlib import suppress
 from typing import Any
 
 import structlog
-from google.protobuf.message import DecodeError
 
 from raftmq.common.frozen import frozen
 from raftmq.common.ids import CONTROLLER_GROUP, GroupId, LogIndex, NodeId, ReplicaId, StoreId, Term
@@ -34,11 +32,12 @@ from raftmq.core.raft.forcing import next_era
 from raftmq.core.raft.membership import halves, majority
 from raftmq.core.raft.types import Membership
 from raftmq.core.records.membership import membership_from_proto, membership_to_proto
-from raftmq.errors import InvalidArgument, NoLeader, NotReady, PreconditionFailed, RaftmqError, Unimplemented
+from raftmq.errors import NoLeader, NotReady, PreconditionFailed, RaftmqError, Unimplemented
 from raftmq.internal.v1 import peer_pb2
 from raftmq.node.controller.controller import Controller
 from raftmq.node.controller.formation import Identify, ask_all, question
 from raftmq.node.interfaces import Clock, Forward, PeerInfo
+from raftmq.node.peer_methods import PeerMethods
 from raftmq.node.replica.local_partitions import LocalPartitions
 from raftmq.node.replica.recovery import SurvivingReplica, held
 
@@ -84,16 +83,17 @@ class LostGroup:
     best: SurvivingReplica
     """The state of the replica with the most complete log."""
     left: tuple[ReplicaId, ...]
-    """All replicas that are left and can be read, with that of `best`, ascending."""
+    """All surviving replicas that can be read, including that of `best`, in ascending order."""
     gone: tuple[ReplicaId, ...]
     newest_term: Term
     is_recreated: bool = False
-    """No replica of the group is left: an empty replica is to be made on the disk of `best`."""
+    """Whether no replica has survived, so that an empty one is to be created on the disk of `best`."""
 
 
 @frozen
 class QuorumRecoveryPlan:
-    """``id`` identifies exactly this plan. It is empty when no group needs recovery."""
+    """Lists the groups to recover and the disks to give up. ``id`` identifies exactly this plan, and is empty when no
+    group needs recovery."""
 
     id: str
     given_up: tuple[ReplicaId, ...]
@@ -107,8 +107,11 @@ def make_plan(
     assigned: Mapping[GroupId, Sequence[ReplicaId]],
     terms: Mapping[GroupId, Term],
 ) -> QuorumRecoveryPlan:
-    """`nodes`: the remaining nodes with their disks; `held`: all replicas on these disks. `assigned`: the disks that
-    should have replicas of each partition; `terms`: the last known term in which each partition had a leader."""
+    """Plan the recovery of all groups that have lost their majority.
+
+    `nodes` are the surviving nodes with their disks, and `held` has all replicas on these disks. `assigned` has the
+    disks that should hold each partition, and `terms` the last known term in which each partition had a leader.
+    """
     by_group: dict[GroupId, list[SurvivingReplica]] = {}
     for item in held:
         by_group.setdefault(item.group, []).append(item)
@@ -168,7 +171,6 @@ STAND_BACK = "raftmq.recovery/StandBack"
 LEAD_ALONE = "raftmq.recovery/LeadAlone"
 GIVE_UP = "raftmq.recovery/GiveUp"
 GIVEN_UP = "raftmq.recovery/GivenUp"
-RECOVERY_METHODS = frozenset((SURVEY, STAND_BACK, LEAD_ALONE, GIVE_UP, GIVEN_UP))
 
 CALL_TIMEOUT_MS = 10_000
 IDENTIFY_WITHIN_S = 2.0
@@ -179,7 +181,7 @@ Address = tuple[str, int]
 
 @frozen
 class ReplicaSurvey:
-    """What the remaining nodes have answered."""
+    """What the surviving nodes report about their replicas and their peers."""
 
     there: tuple[ReplicaId, ...]
     held: tuple[SurvivingReplica, ...]
@@ -190,7 +192,7 @@ class ReplicaSurvey:
 
 
 class Recovery:
-    """Each node has one instance. It asks the other nodes, and answers them (``handle``). Errors are RaftmqError."""
+    """Plans and carries out a recovery, and takes this node's steps in one. Methods raise RaftmqError."""
 
     def __init__(
         self,
@@ -202,8 +204,7 @@ class Recovery:
         clock: Clock,
         heard_within_ms: int,
     ) -> None:
-        """`heard_within_ms`: a node heard within this time counts as alive. A node that runs and is not cut off is
-        heard more often."""
+        """A node counts as alive if it was heard within `heard_within_ms`. A connected node is heard more often."""
         self.trouble = ""
         """Not empty if the other nodes have given up this node's disk: its replicas then take no further part."""
         self._controller = controller
@@ -216,6 +217,15 @@ class Recovery:
         self._driving = asyncio.Lock()
         self._notified: dict[ReplicaId, int] = {}
         self._notifying: set[asyncio.Task[None]] = set()
+        self.peer_methods = PeerMethods(
+            {
+                SURVEY: self._handle_survey,
+                STAND_BACK: self._handle_stand_back,
+                LEAD_ALONE: self._handle_lead_alone,
+                GIVE_UP: self._handle_give_up,
+                GIVEN_UP: self._handle_given_up,
+            }
+        )
 
     @property
     def _me(self) -> ReplicaId:
@@ -239,7 +249,7 @@ class Recovery:
             if disk in survey.heard and disk.node not in survey.replaced:
                 raise PreconditionFailed(
                     f"node {disk.node} lives: node {survey.heard[disk]} hears it, or has until a moment ago. Nothing "
-                    "can be recovered without a node that is only cut off: mend the network"
+                    "can be recovered without a node that is only cut off: repair the network"
                 )
         return plan, survey
 
@@ -280,7 +290,7 @@ class Recovery:
     # -- carrying out ------------------------------------------------------------------------------------------------
 
     async def carry_out(self, plan_id: str) -> tuple[QuorumRecoveryPlan, ReplicaSurvey]:
-        """Carry out the plan with this id. Raises PreconditionFailed if a plan made now would be another."""
+        """Carry out the plan with this id. Raises PreconditionFailed if planning now gives a different plan."""
         async with self._driving:
             plan, survey = await self.plan()
             if plan.id != plan_id:
@@ -334,49 +344,52 @@ class Recovery:
 
     async def _ask(self, node: NodeId, method: str, request: bytes) -> bytes:
         if node == self._me.node:
-            return await self.handle(method, request, CALL_TIMEOUT_MS)
+            return await self.peer_methods.call(method, request, CALL_TIMEOUT_MS)
         return await self._forward(node, method, request, CALL_TIMEOUT_MS)
 
-    # -- what other nodes ask ----------------------------------------------------------------------------------------
+    # -- peer methods ------------------------------------------------------------------------------------------------
 
-    async def handle(self, method: str, request: bytes, timeout_ms: int) -> bytes:
-        """Answer a request of another node. Raises RaftmqError."""
-        try:
-            replicas, now = self._local_partitions.replicas, self._clock.tick()
-            if method == SURVEY:
-                known = [held(group) for group in replicas.groups.values()]
-                heartbeats = replicas.heartbeats
-                heard = [
-                    ReplicaId(node, heartbeats.peer(node).store)
-                    for node in heartbeats.nodes
-                    if heartbeats.silence(node, now) < self._heard_within_ms
-                ]
-                return held_to_proto(known, heard).SerializeToString()
-            if method == GIVEN_UP:
-                self._heard_given_up(from_message(ReplicaId, peer_pb2.GivenUpRequest.FromString(request).disk))
-            elif method == GIVE_UP:
-                asked = peer_pb2.GiveUpRequest.FromString(request)
-                disks = _replicas_from(asked.disks)
-                left = {GroupId(group.group): _replicas_from(group.left) for group in asked.groups}
-                wall_ms = self._clock.wall_ms()
-                await self._controller.decide(lambda image: give_up(image, disks, left, wall_ms), timeout_ms)
-            elif method == STAND_BACK:
-                terms = terms_from(peer_pb2.StandBackRequest.FromString(request).groups)
-                back = {group: term for group, (term, _) in terms.items()}
-                await self._until_there(back, timeout_ms)
-                await self._durably(lambda done: replicas.recovering.stand_back(back, now, done), timeout_ms)
-            else:
-                alone = terms_from(peer_pb2.LeadAloneRequest.FromString(request).groups)
-                await self._durably(lambda done: replicas.recovering.lead_alone(alone, now, done), timeout_ms)
-                _log.warning("leading without a majority", groups=sorted(alone))
-            return peer_pb2.RecoveryStepResponse().SerializeToString()
-        except DecodeError:
-            raise InvalidArgument(f"the bytes are no request of {method}") from None
+    async def _handle_survey(self, _request: bytes, _timeout_ms: int) -> bytes:
+        replicas, now = self._local_partitions.replicas, self._clock.tick()
+        known = [held(replica) for replica in replicas.groups.values()]
+        heartbeats = replicas.heartbeats
+        heard = [
+            ReplicaId(node, heartbeats.peer(node).store)
+            for node in heartbeats.nodes
+            if heartbeats.silence(node, now) < self._heard_within_ms
+        ]
+        return held_to_proto(known, heard).SerializeToString()
+
+    async def _handle_stand_back(self, request: bytes, timeout_ms: int) -> bytes:
+        replicas, now = self._local_partitions.replicas, self._clock.tick()
+        terms = terms_from(peer_pb2.StandBackRequest.FromString(request).groups)
+        back = {group: term for group, (term, _) in terms.items()}
+        await self._until_there(back, timeout_ms)
+        await self._durably(lambda done: replicas.recovering.stand_back(back, now, done), timeout_ms)
+        return peer_pb2.RecoveryStepResponse().SerializeToString()
+
+    async def _handle_lead_alone(self, request: bytes, timeout_ms: int) -> bytes:
+        replicas, now = self._local_partitions.replicas, self._clock.tick()
+        alone = terms_from(peer_pb2.LeadAloneRequest.FromString(request).groups)
+        await self._durably(lambda done: replicas.recovering.lead_alone(alone, now, done), timeout_ms)
+        _log.warning("leading without a majority", groups=sorted(alone))
+        return peer_pb2.RecoveryStepResponse().SerializeToString()
+
+    async def _handle_give_up(self, request: bytes, timeout_ms: int) -> bytes:
+        message = peer_pb2.GiveUpRequest.FromString(request)
+        disks = _replicas_from(message.disks)
+        left = {GroupId(group.group): _replicas_from(group.left) for group in message.groups}
+        wall_ms = self._clock.wall_ms()
+        await self._controller.decide(lambda image: give_up(image, disks, left, wall_ms), timeout_ms)
+        return peer_pb2.RecoveryStepResponse().SerializeToString()
+
+    async def _handle_given_up(self, request: bytes, _timeout_ms: int) -> bytes:
+        self._heard_given_up(from_message(ReplicaId, peer_pb2.GivenUpRequest.FromString(request).disk))
+        return peer_pb2.RecoveryStepResponse().SerializeToString()
 
     async def _until_there(self, groups: Collection[GroupId], timeout_ms: int) -> None:
         """Wait until this node has a replica of each of these groups, but no longer than half of `timeout_ms`. For a
-        group that begins anew, this node makes the replica once it has learned from the metadata that it is to have
-        it."""
+        recreated group, this node creates the replica once the metadata assigns it here."""
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 2000):
                 while any(self._local_partitions.replicas.group(group) is None for group in groups):
