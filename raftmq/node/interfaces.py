@@ -1,9 +1,8 @@
-"""Protocols for everything outside the process that a node needs: disk, network and clocks.
+"""The interfaces through which a node reaches the outside world: disk, network and clocks.
 
-What they promise is a conformance test suite, which both implementations of a store must pass.
-
-``Store``      the node's disk. Writes are ordered; a write is durable only after ``sync`` has returned.
-``Transport``  sends frames to other nodes. It may lose, delay, reorder and duplicate frames; it never blocks.
+- ``Store`` is the node's disk. Writes are ordered, and a write is durable only after ``sync`` has returned. Both
+  implementations must pass the same conformance test suite.
+- ``Transport`` sends frames to other nodes. It may lose, delay, reorder and duplicate frames, but it never blocks.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ class StorageExhausted(Exception):
 
 
 class StorageStalled(Exception):
-    """The write would have had to wait. No part of the batch was applied: the caller builds the batch again after
+    """The write would have had to wait. No part of the batch was applied: the caller must build the batch again after
     ``pause_s`` seconds."""
 
     def __init__(self, reason: str, pause_s: float = 0.005) -> None:
@@ -72,7 +71,7 @@ class ReplicaRow:
     """The generation to which a snapshot is being written, which will replace `generation`. A new process cannot
     continue the snapshot, and drops this generation at its start."""
     damaged: Generation | None = None
-    """The replica's former generation, which was found damaged; the replica then started over. It is kept until the
+    """The replica's former generation, which was found damaged; the replica was then rebuilt. It is kept until the
     replica is no longer suspect, as the replica has all entries again then."""
     kind: TopicKind = TopicKind.RECORDS
     """Selects the state machine that the log is applied to."""
@@ -101,7 +100,7 @@ class TruncateFrom:
 @frozen
 class TrimPoint:
     """The beginning of a log: the index of its first entry, the offset of its first record, and the wall-clock time
-    stamp of the entry before (0: there was none)."""
+    stamp of the entry before (0 if there was none)."""
 
     index: LogIndex
     offset: Offset
@@ -123,6 +122,8 @@ class TrimBefore:
 
 @frozen
 class PutReplica:
+    """Write the row of a replica."""
+
     row: ReplicaRow
 
 
@@ -136,7 +137,7 @@ class DropReplica:
 
 @frozen
 class PutState:
-    """Derived state; ``value`` None removes the row."""
+    """Write a row of derived state, or remove it if ``value`` is None."""
 
     generation: Generation
     kind: StateKind
@@ -146,7 +147,8 @@ class PutState:
 
 @frozen
 class PutHeld:
-    """Rows of a replica that outlive its log, by key; ``None`` removes the row. What they are: ``records.base``."""
+    """Write rows of a replica's compacted segment, by key. A value of ``None`` removes the row. ``records.base``
+    defines the rows."""
 
     generation: Generation
     rows: tuple[tuple[bytes, bytes | None], ...]
@@ -154,7 +156,7 @@ class PutHeld:
 
 @frozen
 class PutNode:
-    """A row of the ``node`` family (cluster id, formation)."""
+    """Write a row of the ``node`` family, such as the cluster id or the formation."""
 
     name: str
     value: bytes
@@ -176,7 +178,7 @@ class BatchRow:
     """Serialised ``raftmq.v1.BatchHeader``."""
     payload: bytes
     span: int = 0
-    """How many offsets it stands for, where records were left out between those that it has; 0: as many as `count`."""
+    """Number of offsets that the batch covers if it has gaps, or 0 if it covers exactly `count`."""
 
     @classmethod
     def of(cls, entry: LogEntry) -> BatchRow:
@@ -189,8 +191,8 @@ class BatchRow:
 
 @frozen
 class LostTail:
-    """Records that this disk once lost synced writes, which may have included rows of replicas. This record is kept for
-    ever, while replicas do not stay suspect for ever.
+    """Records that this disk once lost synced writes, which may have included rows of replicas. The record is
+    permanent, whereas a replica is suspect only for a while.
 
     A replica of a group up to ``group`` that has no row on this disk may have voted: create it suspect, in ``term``.
     """
@@ -201,8 +203,7 @@ class LostTail:
 
 @frozen
 class StoreIdentity:
-    """Identifies a disk. ``suspect``: when the store was opened *this* time, synced writes were missing that the tail
-    marker lists."""
+    """Identifies a disk. ``suspect`` means that *this* open found synced writes missing that the tail marker lists."""
 
     store_id: StoreId
     boot_count: BootCount
@@ -233,12 +234,11 @@ class Store(Protocol):
 
     def read_entries(self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
         """Return the entries `first` to `last` with payloads, checked. If they exceed `max_bytes`, return fewer
-        entries, but at least one. Raises StorageError, also where one of them is missing."""
+        entries, but at least one. Raises StorageError, also if one of them is missing."""
 
     def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
         """Return batches from the batch that contains `offset` up to `end` (exclusive). Returns at least one batch, if
-        there is any, even if it exceeds `max_bytes`. Raises StorageError where batches follow but none holds
-        `offset`."""
+        there is any, even if it exceeds `max_bytes`. Raises StorageError if batches follow but none holds `offset`."""
 
     def offset_at(self, generation: Generation, wall_ms: int) -> Offset | None:
         """The first offset of the first batch that was appended at `wall_ms` or later; None if there is no such
@@ -252,7 +252,7 @@ class Store(Protocol):
         when this is called. Rows behind a long run of deleted rows may be read at a later moment."""
 
     def held_values(self, generation: Generation, keys: Sequence[bytes]) -> list[bytes | None]:
-        """The value of each of these rows; None where there is none."""
+        """Return the value of each of these rows, or None for a missing row."""
 
     def write(self, ops: Sequence[WriteOp]) -> None:
         """Apply `ops` in order, all or none. Readers see the changes at once; they are durable after the next ``sync``.
@@ -275,7 +275,7 @@ class Store(Protocol):
         in terms up to `term`. The replicas get a higher term than `term`, and the next boot count is higher than
         `boot_count`. The changes and `ops` are durable when the method returns.
 
-        Call this before any other write, and open the store anew afterwards. Raises StorageError.
+        Call this before any other write, and reopen the store afterwards. Raises StorageError.
         """
 
     def close(self) -> None:
@@ -287,8 +287,8 @@ class Store(Protocol):
 
 @frozen
 class SnapshotHead:
-    """The first part of a snapshot. The base follows, then the entries from ``first_index`` to ``meta.index``, then the
-    state at ``meta.index``, then ``SnapshotEnd``."""
+    """The first part of a snapshot. The compacted segment follows, then the entries from ``first_index`` to
+    ``meta.index``, then the state at ``meta.index``, then ``SnapshotEnd``."""
 
     meta: SnapshotMeta
     chain: bytes
@@ -298,21 +298,23 @@ class SnapshotHead:
     anchor: Anchor
     first_index: LogIndex
     base: bytes = b""
-    """What is left of the entries before ``raft_start``, as the sender's row says it (``records.base.SegmentRow``).
-    Empty: nothing, or nothing that can still be read."""
+    """The sender's encoded ``SegmentRow``, which describes what remains of the entries before ``raft_start``. It is
+    empty if nothing readable remains."""
 
 
 @frozen
 class SnapshotSegment:
-    """Records of the base, by offset: all of them follow a head whose ``first_index`` is its ``raft_start``, and come
-    before the entries."""
+    """A snapshot part with records of the compacted segment, in offset order. These parts follow a head whose
+    ``first_index`` equals its ``raft_start``, and precede the entries."""
 
     records: tuple[tuple[Offset, bytes], ...]
-    """With their values in the store."""
+    """Pairs of an offset and the record's stored value."""
 
 
 @frozen
 class SnapshotEntries:
+    """A snapshot part with consecutive log entries."""
+
     entries: tuple[LogEntry, ...]
 
 
@@ -361,7 +363,7 @@ class LedSet:
     version: int
     terms: dict[GroupId, Term]
     since: int = 0
-    """Not 0: `terms` has only the groups that have changed since this version, with term 0 for those that have left."""
+    """If not 0, `terms` is a delta with only the groups that changed since this version. Removed groups have term 0."""
 
 
 @frozen
@@ -375,39 +377,39 @@ class NodeHeartbeat:
     disk: DiskLevel = DiskLevel.AMPLE
     """The disk level of the sender."""
     wall_ms: int = 0
-    """The sender's wall clock; 0: not sent."""
+    """The sender's wall clock, or 0 if it was not sent."""
     is_leaving: bool = False
     """The sender is about to stop."""
     downgrade_window_ms: int = 0
-    """How long the sender wants the cluster version to stay after an upgrade; 0: until an operator raises it."""
+    """How long the sender wants the cluster version unchanged after an upgrade. 0 means until an operator raises it."""
     lateness_ms: int = 0
-    """By how many milliseconds the sender expects its own actions to be late."""
+    """The sender's expected event loop delay, in milliseconds."""
     kafka_address: tuple[str, int] | None = None
-    """Where Kafka's clients reach the sender. Travels with ``led`` alone."""
+    """The sender's address for Kafka clients. It is sent only together with ``led``."""
 
 
 @frozen
 class NodeHeartbeatAck:
-    """Acknowledges a heartbeat. ``disputed``: groups of the led set in which the acknowledging node does not follow the
-    leader in the given term, with this node's own term in the group (0: the node has no replica of the group)."""
+    """Acknowledges a heartbeat. ``disputed`` lists the groups of the led set in which the acknowledging node does not
+    follow the leader in the given term, each with that node's own term, or 0 if it has no replica."""
 
     sequence: int
     led_version: int
     disputed: dict[GroupId, Term]
     takes_changes: bool = True
-    """False: the node is of a version that knows only whole led sets."""
+    """Whether the node understands deltas. Older versions understand only whole led sets."""
 
 
 @frozen
 class LeaderNotice:
-    """The leader of a group announces to every node its leadership, and which nodes are in sync."""
+    """A leader's announcement to all nodes of its leadership and of the in-sync replicas."""
 
     group: GroupId
     term: Term
     leader: NodeId
     in_sync: tuple[NodeId, ...]
     sequence: int = 0
-    """Of two notices of one term the later has the higher one. 0: the leader's release does not count them."""
+    """Orders the notices of one term: later ones have higher numbers. It is 0 from releases that do not number them."""
 
 
 @frozen
@@ -455,18 +457,19 @@ class Receiver(Protocol):
 
 class Transport(Protocol):
     """Sends frames to other nodes. ``send`` never blocks and never fails. When a peer's bounded queue is full or the
-    peer is not connected, the transport drops the frame, and calls ``on_peer_up`` when the sender should start over. Of
-    heartbeats that wait, and of their acknowledgements, it sends only the newest."""
+    peer is not connected, the transport drops the frame, and calls ``on_peer_up`` when the sender should start over.
+    Only the newest queued heartbeat and the newest queued heartbeat acknowledgement are sent."""
 
     def send(self, node: NodeId, channel: Channel, frame: Frame) -> None: ...
 
     def has_room(self, node: NodeId, channel: Channel, more: int) -> bool:
-        """Whether the queue to `node` has room for further entries after the next `more` bytes, without soon being
-        full. Always true for a peer that is not connected."""
+        """Return whether the send queue to `node` can take further entries after the next `more` bytes without soon
+        being full. This is always true for a peer that is not connected."""
 
 
 Forward = Callable[[NodeId, str, bytes, int], Awaitable[bytes]]
-"""(node, method, request, remaining milliseconds) -> response. Raises RaftmqError."""
+"""Forwards a call, given the node, method, request and remaining milliseconds, and returns the response. Raises
+RaftmqError."""
 
 
 class Clock(Protocol):

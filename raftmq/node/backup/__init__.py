@@ -8,7 +8,7 @@
 ``contents``   reads a backup and checks that it is complete
 ``planning``   derives the new cluster's metadata from the old cluster's: pure
 ``outcomes``   decides which of the transactions that are open in a backup are committed
-``adapting``   ends in the restored logs what cannot go on: members of groups, open transactions
+``adapting``   ends open transactions and removes group members in the restored logs
 ``restoring``  writes data directories for the nodes of the new cluster, while they are stopped
 
     running cluster ── raftmq.v1.Backup ──> taking ──> files ──> contents ──> restoring ──> data directories
@@ -18,10 +18,10 @@
 producers, message ids, queues. Then it copies each log up to the end recorded in the state. This may take long, but log
 entries never change. The metadata is read last.
 
-So a backup contains everything that was acknowledged before the backup began. Of later records, each partition has
-those that it held when it was read. References between partitions stay valid: offsets of consumer groups are
-read before the records that they refer to, a topic with dead letters is read before its dead-letter topic, and the next
-ids in the metadata are higher than all ids in use.
+So a backup contains everything that was acknowledged before the backup began. Each partition also has the later records
+that it held when it was read. References between partitions stay valid: offsets of consumer groups are read before the
+records that they refer to, a topic with dead letters is read before its dead-letter topic, and the next ids in the
+metadata are higher than all ids in use.
 
 **Transactions** span partitions, so states from different moments can disagree about them. The backup therefore rolls
 the states forward to a consistent cut; ``cut`` argues why each transaction is then whole or absent. A single disk has

@@ -24,7 +24,7 @@ from raftmq.core.transactions.transaction import EPOCH_MAX, State
 from raftmq.node.backup.outcomes import Outcomes
 
 CHANGES_AT_ONCE = 100
-"""Changes in one log entry of a coordinator."""
+"""Maximum number of changes in one log entry of a coordinator."""
 _ABORT_ALL = Outcomes()
 
 
@@ -38,7 +38,7 @@ class LogAppender:
         self._term = Term(end.term + 1)
 
     def add(self, kind: EntryKind, version: int, body: bytes, payload: bytes = b"", count: int = 0) -> LogEntry:
-        """`payload`: of `count` records."""
+        """Seal and append an entry. `payload` holds `count` records."""
         end = self.end
         self.end = seal(
             previous_chain=end.chain,

@@ -66,7 +66,7 @@ class MetadataLog:
         return LogIndex(self._machine.applied_index + 1)
 
     def take(self, part: SnapshotPart) -> None:
-        """Add the next part. Raises CorruptEntry, and PoisonEntry for entries that this version does not understand."""
+        """Add the next part. Raises CorruptEntry, or PoisonEntry for entries that this version does not understand."""
         if self.snapshot is not None and not self.snapshot.is_whole:
             self._continue_snapshot(self.snapshot, part)
         elif isinstance(part, SnapshotEntries):
@@ -99,6 +99,8 @@ class MetadataLog:
 
 @frozen
 class PartitionContents:
+    """A partition in a backup, with its metadata and its files."""
+
     topic: TopicRecord
     partition: PartitionRecord
     file: FileEntry
@@ -128,7 +130,7 @@ class Backup:
     """Topics that were created during the backup. They are not restored."""
 
     def ends(self) -> dict[TopicPartition, Offset]:
-        """For every partition with records the offset that the next record will get."""
+        """Return the next offset of every user partition."""
         ends = {
             held.key: _end(self.directory, held) for held in self.partitions if held.topic.kind is TopicKind.RECORDS
         }
@@ -201,8 +203,8 @@ class PartitionParts:
             self.snapshot = IncomingSnapshot(generation, head, held.topic.kind)
 
     def entries(self) -> Iterator[list[WriteOp]]:
-        """Yield the write operations for the base and the log, part by part. After the last part the whole partition
-        has been checked."""
+        """Yield the write operations for the compacted segment and the log, part by part. After the last part the whole
+        partition has been checked."""
         for part in self._parts:
             if not isinstance(part, SnapshotSegment | SnapshotEntries):
                 raise DamagedBackup(f"{self._name}: there is something else among the entries of its log")
@@ -278,7 +280,7 @@ def _naming(name: str) -> Iterator[None]:
 
 @frozen
 class PartitionCheck:
-    """The result for one partition. `problem`: what is wrong with the partition; empty: nothing."""
+    """The result of checking one partition. `problem` describes its damage, or is empty."""
 
     held: PartitionContents
     first_offset: Offset = Offset(0)
@@ -289,6 +291,8 @@ class PartitionCheck:
 
 @frozen
 class BackupCheck:
+    """The result of checking a whole backup."""
+
     manifest: Manifest
     partitions: tuple[PartitionCheck, ...]
     missing: tuple[MissingPartition, ...] = ()
@@ -300,7 +304,7 @@ class BackupCheck:
 
     @property
     def is_sound(self) -> bool:
-        """Whether all of the cluster is there, undamaged."""
+        """Whether the backup is undamaged and has all partitions."""
         return not (self.is_damaged or self.missing)
 
 

@@ -7,13 +7,13 @@ the backup reads the *tail* of each log, the entries after its state, and keeps 
 1. If the cut contains a step of a producer, it contains all earlier steps of that producer (see ``steps``).
 2. If the cut contains offsets that a transaction committed, it contains the records below these offsets, and the
    markers that made them readable. A chain of transactional programs therefore still processes each record once.
-3. If the cut contains the note that dead letters were copied, it contains the copies.
+3. If the cut contains the record that dead letters were copied, it contains the copies.
 
-**Atomicity.** By rule 1, a marker in the cut implies that the decision is in the cut, and the decision implies that
-all writes are. A transaction that is still open in a participant is therefore either its coordinator's latest decided
-one, and complete, or undecided, and committed nowhere. ``outcomes`` commits or aborts it accordingly. It does not
-matter that a coordinator remembers only the latest transaction of an id: if it has moved on, all earlier markers are in
-the cut. A write belongs to a transaction if it was acknowledged before the commit was requested.
+**Atomicity.** By rule 1, a marker in the cut implies that the decision is in the cut, and the decision implies that all
+writes are. A transaction that is still open in a participant is therefore either its coordinator's latest decided one,
+and complete, or undecided, and committed nowhere. ``outcomes`` commits or aborts it accordingly. It does not matter
+that a coordinator remembers only the latest transaction of an id: if it has moved on, all earlier markers are in the
+cut. A write belongs to a transaction if it was acknowledged before the commit was requested.
 
 **Durability.** A coordinator's state is read after the backup began, so it contains every decision that was
 acknowledged before. The cut never moves backwards.
@@ -90,7 +90,7 @@ class Tail:
         self.offsets = deque[tuple[LogIndex, TopicPartition, int]]()
         """The offsets that transactions committed, by index."""
         self.routed = deque[LogIndex]()
-        """The indexes at which dead letters were noted as copied."""
+        """The indexes at which dead letters were recorded as copied."""
         self.stable: list[tuple[int, LogIndex]] = []
         """Each last stable offset of a partition, with the index at which it was reached."""
         self.last_plain_batch = self.start
@@ -245,7 +245,7 @@ class ConsistentCut:
             tail.writes.clear()
 
     def _take_in(self, tail: Tail) -> None:
-        """Note what follows from the entries that the cut of `tail` has passed."""
+        """Record the dependencies of the entries that the cut of `tail` has passed."""
         while tail.steps and tail.steps[0].index <= tail.cut:
             one = tail.steps.popleft()
             self._frontier[one.producer_id] = max(one.step, self._frontier.get(one.producer_id, one.step))

@@ -12,7 +12,7 @@
 
 A file consists of "RMQB", the format (u16), and frames: length (u32), CRC-32C (u32), and a part of a snapshot, encoded
 as for the network (``node/transport/snapshot_codec.py``). Numbers are big-endian. In a partition's file the state
-precedes the base, if the partition is compacted, and the log.
+precedes the compacted segment, if the partition is compacted, and the log.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from raftmq.node.transport.snapshot_codec import decode_part, encode_part
 
 FORMAT = 1
 INCOMPLETE_FORMAT = 2
-"""Of a manifest that names missing partitions: releases that know nothing of them refuse it."""
+"""The format of a manifest that lists missing partitions. Releases that do not support them reject it."""
 COMPACTED_FORMAT = 3
-"""Of one with compacted partitions."""
+"""The format of a manifest with compacted partitions."""
 CUT_FORMAT = 4
-"""The format of a manifest with a consistent cut or a metadata snapshot. Releases that know neither refuse it."""
+"""The format of a manifest with a consistent cut or a metadata snapshot. Releases that know neither reject it."""
 _OPTIONAL = {
     "missing": INCOMPLETE_FORMAT,
     "has_bases": COMPACTED_FORMAT,
@@ -71,8 +71,10 @@ class DamagedBackup(Exception):
 
 @frozen
 class FileEntry:
+    """The manifest's description of one file."""
+
     group: int
-    """0: the metadata."""
+    """The Raft group, which is 0 for the metadata."""
     topic: str
     partition: int
     last_index: int
@@ -136,7 +138,7 @@ class Manifest:
 
     @classmethod
     def decode(cls, text: bytes) -> Manifest:
-        """Raises NoBackup for another format, and DamagedBackup."""
+        """Parse a manifest. Raises NoBackup for an unknown format, and DamagedBackup if it is corrupt."""
         try:
             content = json.loads(text)
             checksum, found = content.pop("checksum"), content.pop("format")
@@ -211,7 +213,7 @@ class PartFile:
             self._write(file, _HEADER.pack(_MAGIC, FORMAT))
 
     def append(self, parts: Iterator[SnapshotPart] | Sequence[SnapshotPart]) -> None:
-        """Raises OSError."""
+        """Append parts to the file. Raises OSError."""
         with _opened(self._path, "ab") as file:
             for part in parts:
                 body = encode_part(part).SerializeToString()
@@ -248,7 +250,7 @@ def is_backup(directory: Path) -> bool:
 
 
 def read_manifest(directory: Path) -> Manifest:
-    """Raises NoBackup, DamagedBackup."""
+    """Read the manifest of a backup. Raises NoBackup or DamagedBackup."""
     try:
         return Manifest.decode((directory / MANIFEST).read_bytes())
     except FileNotFoundError:

@@ -43,14 +43,14 @@ class DiskSource:
 
     @property
     def cluster_id(self) -> str:
-        """Raises StorageRefused if the disk belongs to no cluster."""
+        """The id of the cluster. Raises StorageRefused if the disk belongs to none."""
         value = self._database.get(Family.NODE, node_key(FORMATION_KEY))
         if value is None:
             raise StorageRefused("this disk has never belonged to a cluster: there is nothing on it")
         return Formation.decode(value).cluster_id
 
     async def log_end(self, group_id: int) -> int:
-        """Raises UnknownPartition if this disk has no entries of the group."""
+        """Return the index of the group's last entry. Raises UnknownPartition if this disk has none."""
         return self._end(self._row(group_id)).index
 
     async def read_log(self, group_id: int, first: int, last: int) -> tuple[bytes, int]:
@@ -60,8 +60,8 @@ class DiskSource:
         return encode_part(SnapshotEntries(tuple(entries))).SerializeToString(), row.raft_start
 
     async def read_state(self, group_id: int, min_index: int, node_id: int) -> AsyncIterator[bytes]:
-        """Yield the state at the end of the log: the state that was written last, with the later log entries
-        applied. For a compacted partition and for the metadata, also yield the base, if any, and the log."""
+        """Yield the state at the end of the log: the state that was written last, with the later log entries applied.
+        For a compacted partition and for the metadata, also yield the compacted segment, if any, and the log."""
         row = self._row(group_id)
         end, machine = self._end(row), machine_of(row.group, row.kind)
         machine.restore(

@@ -49,6 +49,8 @@ from raftmq.v1 import types_pb2
 
 @frozen
 class Outcomes:
+    """How the transactions that are open in a backup end in the restored cluster."""
+
     commits: Mapping[tuple[Participant, ProducerId], Position] = field(default_factory=dict)
     """The open transactions to commit, each with the position of its marker. All others are aborted."""
     outdated: frozenset[str] = frozenset()
@@ -79,7 +81,7 @@ class _Producer:
     coordinator: Step | None = None
     steps: dict[Participant, Step] = field(default_factory=dict)
     decisions: list[_Decision] = field(default_factory=list)
-    """Oldest first."""
+    """The coordinator's decisions, oldest first."""
     markers: dict[Position, bool] = field(default_factory=dict)
     """Whether each marker commits. They are only collected for producers with an open transaction."""
 

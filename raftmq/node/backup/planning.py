@@ -37,6 +37,8 @@ duplicates of the other's, and dropped. ``common.auth.producer_ids`` assumes the
 
 @frozen
 class RestorePlan:
+    """The identity, disks and metadata of a restored cluster, on which all hosts agree."""
+
     formation: Formation
     disks: Mapping[NodeId, ReplicaId]
     """The disk of every node in cluster.yml."""
@@ -113,7 +115,7 @@ def _disks(backup_id: str, restore_id: str, cluster: ClusterConfig) -> dict[Node
 
 
 def _end_operations(story: _EventLog, wall_ms: int) -> None:
-    """End the moves and operations that were under way: their source and target disks do not exist any more."""
+    """End the moves and operations that were in progress: their source and target disks do not exist any more."""
     for topic in sorted(story.image.topics.values(), key=lambda topic: topic.topic_id):
         story.add(
             *(events.MoveAbandoned(partition.group) for partition in topic.partitions if partition.move is not None)
@@ -166,7 +168,7 @@ def _assign(story: _EventLog, cluster: ClusterConfig, disks: Mapping[NodeId, Rep
 
 def _keep_writable(story: _EventLog, topic: TopicRecord, replicas: int) -> None:
     """Lower `min_in_sync_replicas` to the majority if it exceeds the number of replicas: otherwise every write to the
-    topic would be refused."""
+    topic would be rejected."""
     if topic.settings.min_in_sync_replicas > replicas:
         settings = replace(topic.settings, min_in_sync_replicas=majority(replicas))
         story.add(events.TopicAltered(topic.topic_id, settings))

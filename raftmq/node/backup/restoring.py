@@ -52,7 +52,7 @@ from raftmq.node.storage.rocks import RocksStore
 UNFINISHED = "unfinished-restore"
 """The folder inside a data directory that the restore writes to. Nodes refuse to start beside unknown files."""
 EVENTS_AT_ONCE = 500
-"""Events in one entry of the metadata log."""
+"""Maximum number of events in one entry of the metadata log."""
 SYNC_BYTES = 64 * 1024 * 1024
 STALL_PAUSE_S = 0.05
 ID_GOOD_FOR = timedelta(hours=24)
@@ -69,7 +69,7 @@ def new_restore_id() -> str:
 
 
 def check_restore_id(text: str, now: datetime) -> None:
-    """Raises NoBackup if `text` is not a restore id, or the restore began more than 24 hours ago.
+    """Raise NoBackup if `text` is not a restore id, or the restore began more than 24 hours ago.
 
     All hosts that restore a cluster use the same restore id, from which the ids of the disks are derived. A node that
     loses its disk later must not be restored with the same disk id: it would have forgotten the votes and
@@ -104,6 +104,8 @@ def plan_restore(backup: Backup, cluster: ClusterConfig, restore_id: str) -> Res
 
 @frozen
 class RestoredNode:
+    """A summary of the data directory that was written for one node."""
+
     node: NodeId
     directory: Path
     partitions: int
@@ -111,7 +113,7 @@ class RestoredNode:
 
 
 def check_vacant(directory: Path) -> None:
-    """Raises StorageRefused if the directory is not empty."""
+    """Raise StorageRefused if the directory is not empty."""
     try:
         names = set(os.listdir(directory)) - {"lost+found"}
     except FileNotFoundError:

@@ -37,6 +37,8 @@ class Position(NamedTuple):
 
 
 class Phase(IntEnum):
+    """The progress of a producer at one position, in the order in which the phases happen."""
+
     DECIDED = 0
     """The coordinator has logged the end that leads to this position."""
     MARKED = 1
@@ -50,6 +52,8 @@ class Phase(IntEnum):
 
 
 class Step(NamedTuple):
+    """A point in the history of a transactional producer. Later steps compare greater."""
+
     position: Position
     phase: Phase
 

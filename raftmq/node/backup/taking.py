@@ -49,15 +49,15 @@ from raftmq.node.transport.snapshot_codec import decode_part
 from raftmq.version import __version__
 
 AT_ONCE = 4
-"""Partitions that are read in parallel."""
+"""Number of partitions that are read in parallel."""
 ENDS_AT_ONCE = 64
-"""Partitions whose leaders are asked in parallel for the end of the log: that costs little, and those without a leader
-let the backup wait."""
+"""Number of partitions whose log end is requested in parallel. The requests are cheap, and a partition without a leader
+makes the backup wait."""
 TIMEOUT_S, STATE_PAUSE_S = 60.0, 1.0
-"""How long the backup asks for the states of the partitions that it cannot read, all together, and the pause between
-two rounds: a node that restarts, or a replica that is being repaired after damage, needs time before it can answer."""
+"""How long the backup retries the states of all unreadable partitions together, and the pause between attempts. A
+restarting node, or a replica that is being rebuilt, needs time before it can respond."""
 END_WITHIN_S = 10.0
-"""How long it waits in each round for a partition's leader."""
+"""How long each attempt waits for a partition's leader."""
 RETAKEN_MAX = 20
 """How many times the backup tries to copy a partition's log before it gives up."""
 ROUNDS_MAX = 100
@@ -86,7 +86,7 @@ class BackupProgress:
     bytes: int = 0
     """Bytes read so far."""
     waiting_for: str = ""
-    """A partition that cannot be read now, and is tried again."""
+    """The name of a partition that is being retried, or the empty string."""
 
 
 @dataclass(slots=True, eq=False)
@@ -97,7 +97,7 @@ class _PartitionTask:
     partition: PartitionRecord
     stage: int = 0
     end: LogIndex = LogIndex(0)
-    """The end of the log when the backup asked for it: the state is as new as that."""
+    """The end of the log when the backup requested it. The state is at least that recent."""
     file: PartFile | None = None
     head: SnapshotHead | None = None
     entry: FileEntry | None = None
@@ -111,7 +111,7 @@ class _PartitionTask:
     is_gone: bool = False
     """The topic was deleted during the backup, or the disk that is backed up has nothing of the partition."""
     problem: str = ""
-    """Why the partition could not be read; empty: it could, or was not tried yet."""
+    """Why the partition could not be read. It is empty if it was read, or not tried yet."""
 
     @property
     def is_readable(self) -> bool:
@@ -142,8 +142,9 @@ class BackupJob:
     async def run(self, cluster_name: str, cluster_id: str) -> Manifest:
         """Make the backup. The manifest names the partitions that could not be read.
 
-        Raises NoBackup if the directory is not empty, RaftmqError, OSError. After an error the directory holds no valid
-        backup, and readers refuse it."""
+        Raises NoBackup if the directory is not empty, and RaftmqError or OSError. After an error the directory holds no
+        valid backup, and readers refuse it.
+        """
         files.begin(self.directory)
         began_ms = self.now_ms()
         metadata = PartFile(self.directory, CONTROLLER_GROUP)
@@ -309,7 +310,7 @@ class BackupJob:
             raise Unavailable(f"node {node} gave no whole state")
         self.progress.states += one.head is None
         one.file, one.head = file, head
-        if log is not None:  # of a compacted partition everything comes at once
+        if log is not None:  # a compacted partition arrives whole, with its log
             self._finish(one, log)
         self._cut_ms = max(self._cut_ms, self.now_ms())
         self.on_progress(self.progress)
@@ -352,7 +353,7 @@ class BackupJob:
         return True
 
     def _finish(self, one: _PartitionTask, log: IncomingSnapshot) -> None:
-        """All of the partition is in its file. Raises DataLoss where its log does not end with its state."""
+        """Finish the file of a fully copied partition. Raises DataLoss if its log does not end at its state."""
         head, file = one.head, one.file
         assert head is not None
         assert file is not None
@@ -482,8 +483,8 @@ def in_stages(image: MetadataImage) -> list[list[_PartitionTask]]:
 
 
 def _hops_of_dead_letters(image: MetadataImage) -> Counter[str]:
-    """For each topic, through how many others dead letters may have come to it, by any binding of an exchange. Where
-    exchanges lead them round in a circle there is no such order: the step that closes it is left out."""
+    """Return, for each topic, through how many other topics dead letters may have reached it, by any exchange binding.
+    If exchanges route them in a cycle there is no such order, and the edge that closes the cycle is ignored."""
     names = {topic.topic_id: topic.name for topic in image.topics.values()}
     following: dict[str, list[str]] = {}  # exchanges have a "/" before their names
     for _, group in sorted(image.queue_groups.items()):
@@ -494,7 +495,7 @@ def _hops_of_dead_letters(image: MetadataImage) -> Counter[str]:
     for name, exchange in image.exchanges.items():
         bound = [binding.topic or f"/{binding.exchange}" for binding in exchange.bindings]
         following[f"/{name}"] = [*bound, f"/{exchange.alternate}"]
-    # Depth first: each is finished after all that it leads to, but for those that it was reached by.
+    # Depth-first search: a node finishes after all nodes that it leads to, except for its ancestors.
     finished: dict[str, int] = {}
     seen, path = set[str](), [("", iter(sources))]
     while path:
@@ -544,7 +545,8 @@ def _entries(wanted: Iterable[_PartitionTask]) -> list[FileEntry]:
 
 
 def _decoded(data: bytes) -> SnapshotPart:
-    """Raises DataLoss for malformed data: the transport detects damage on the way, so the node sent the data so."""
+    """Decode a part. Malformed data raises DataLoss: the transport detects damage in transit, so the node sent it that
+    way."""
     try:
         return decode_part(peer_pb2.SnapshotPart.FromString(data))
     except (MalformedFrame, ValueError) as error:
@@ -552,7 +554,7 @@ def _decoded(data: bytes) -> SnapshotPart:
 
 
 def _checked(log: IncomingSnapshot, part: SnapshotPart) -> None:
-    """`part` continues what has come of a partition so far. Raises DataLoss where it does not."""
+    """Add `part` to the partition's log. Raises DataLoss if it does not continue it."""
     try:
         log.take(part)
     except CorruptEntry as error:

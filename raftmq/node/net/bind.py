@@ -1,4 +1,4 @@
-"""Taking a port for a gRPC server, with the reason where that fails."""
+"""Binds a gRPC server to its port, and reports the system's reason if that fails."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ _LOOPBACK = "127.0.0.1:0"
 
 
 class Listener:
-    """The port of a gRPC server. `clients`: it accepts plain text beside TLS, and notes from which hosts."""
+    """The port of a gRPC server. With `clients`, it accepts plain text as well as TLS, and records which hosts use
+    it."""
 
     def __init__(
         self,
@@ -31,7 +32,7 @@ class Listener:
         self._shared: SharedPort | None = None
 
     async def start(self, server: aio.Server) -> int:
-        """Start `server` at the address, and return the port. Raises OSError, whose ``errno`` says why not."""
+        """Start `server` on the address and return the port. Raises OSError with the ``errno`` of the failure."""
         if self._clients is None:
             port = listen(server, self._address, self._credentials)
             await server.start()
@@ -53,8 +54,8 @@ class Listener:
 
 
 def listen(server: aio.Server, address: str, credentials: grpc.ServerCredentials | None = None) -> int:
-    """Have `server` listen at `address` once it starts, in plain text without `credentials`; the port. Raises OSError,
-    whose ``errno`` says why not."""
+    """Add `address` to `server` and return the port. Without `credentials` it uses plain text. Raises OSError with the
+    ``errno`` of the failure."""
     try:
         if credentials is None:
             return int(server.add_insecure_port(address))
@@ -65,7 +66,7 @@ def listen(server: aio.Server, address: str, credentials: grpc.ServerCredentials
 
 
 def _reason(address: str) -> int:
-    """The system's error for listening there. gRPC writes it to its own log only."""
+    """Return the ``errno`` for binding to `address`, which gRPC writes only to its own log."""
     host, _, port = address.rpartition(":")
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -74,4 +75,4 @@ def _reason(address: str) -> int:
         return errno.EADDRNOTAVAIL  # a name that is not known yet
     except OSError as error:
         return error.errno or errno.EADDRINUSE
-    return errno.EADDRINUSE  # it was a moment ago
+    return errno.EADDRINUSE  # it was in use a moment ago

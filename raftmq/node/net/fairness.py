@@ -1,4 +1,4 @@
-"""Long lists in requests, and crowds of requests, taken up so that nobody waits for their end."""
+"""Keeps long requests and bursts of requests from monopolising the event loop."""
 
 from __future__ import annotations
 
@@ -9,11 +9,12 @@ from typing import TypeVar
 
 T = TypeVar("T")
 TURN_S = 0.01
-"""So long one request may keep the event loop before others get their turn."""
+"""How long one request may run before it yields to the event loop."""
 
 
 async def in_turn(items: Iterable[T] | None) -> AsyncIterator[T]:
-    """`items`, for a loop whose body may never wait for anything."""
+    """Iterate over `items`, yielding to the event loop every ``TURN_S``. Use it for loops whose body may never
+    await."""
     loop = asyncio.get_running_loop()
     until = loop.time() + TURN_S
     for item in items or ():
@@ -24,8 +25,8 @@ async def in_turn(items: Iterable[T] | None) -> AsyncIterator[T]:
 
 
 class Turnstile:
-    """Lets `most` tasks go on in one pass of the event loop, and the others in later ones, in their order. Thousands
-    that came at once would keep a leader from its heartbeats until it is replaced."""
+    """Lets at most `most` tasks proceed in each pass of the event loop, in order of arrival. Thousands at once would
+    delay a leader's heartbeats until it is replaced."""
 
     def __init__(self, most: int) -> None:
         self._most = most

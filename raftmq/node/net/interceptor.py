@@ -1,11 +1,11 @@
-"""The one way in for requests and the one way out for errors, of every method of the port for clients.
+"""The gRPC interceptor through which every request enters the client port, and every error leaves it.
 
-Who calls is asked before a request is received, and the request is measured before it is parsed. What a method raises
-becomes a status with raftmq's trailers, and is counted. Installed once, around every method, those of
-libraries too, so that no service can forget it; a method that does not exist gets an answer of the same kind.
+The caller is authenticated before its request is received, and the request's size is checked before it is parsed. An
+exception from a method becomes a status with raftmq's trailers, and is counted. The interceptor wraps every method,
+including those of libraries, so that no service can forget it. An unknown method gets an error of the same form.
 
-A text from inside never reaches a client: an exception that is no ``RaftmqError`` is logged under an id, and the client
-is told the id.
+Internal details never reach a client. An exception that is not a ``RaftmqError`` is logged under an id, and the client
+receives only that id.
 """
 
 from __future__ import annotations
@@ -41,18 +41,18 @@ _log = structlog.get_logger(__name__)
 if TYPE_CHECKING:
     Context = aio.ServicerContext[Any, Any]
     Handler = grpc.RpcMethodHandler[Any, Any]
-else:  # the stubs' generics cannot be subscripted when they run
+else:  # the stubs' generics cannot be subscripted at run time
     Context, Handler = aio.ServicerContext, grpc.RpcMethodHandler
 
 _GONE = cast(Any, aio).InternalError
-"""What writing, and ending a call, raises where the client is no longer there."""
+"""The exception that writing to or ending a call raises if the client has gone."""
 _KINDS = ("unary_unary", "unary_stream", "stream_unary", "stream_stream")
 UNKNOWN_METHOD = "unknown"
-"""Under this name calls of methods that do not exist are counted: their own would be a label for every bad guess."""
+"""Calls of unknown methods are counted under this name, so that bad names cannot create unbounded metric labels."""
 NAME_SHOWN = 100
-"""Characters of a method's name that an error repeats."""
+"""Maximum number of characters of a method name that an error message repeats."""
 RETRY_AFTER_MS = 1_000
-"""How long a client waits after it was refused for too many calls."""
+"""How long a client should wait after it was rejected because of too many calls."""
 
 Behaviour = Callable[[Any, Context], Awaitable[Any]]
 Parse = Callable[[bytes], Any]
@@ -60,18 +60,18 @@ Parse = Callable[[bytes], Any]
 
 @dataclass(frozen=True)
 class CallLimits:
-    """What a listener allows. gRPC's own limits lie above these: its refusals carry no trailers."""
+    """The limits of a listener. gRPC's own limits are set higher, because its errors carry no trailers."""
 
     message_bytes: int
     """Largest request, or message of a stream, uncompressed."""
     calls: int = 4_096
-    """Calls under way at once, streams and long polls among them."""
+    """Maximum number of concurrent calls, including streams and long polls."""
     arrival_s: float = 30.0
     """How long the one request of a unary call may take to arrive, once its headers have."""
 
 
 class CallCounts:
-    """How calls ended, per method and reason ("OK" for an answer)."""
+    """Counts finished calls by method and error reason, with "OK" for success."""
 
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -80,16 +80,15 @@ class CallCounts:
         self._counts[method, reason] += 1
 
     def snapshot(self) -> dict[tuple[str, str], int]:
-        """(method, reason) -> calls, sorted."""
+        """Return the counts by (method, reason), sorted."""
         return dict(sorted(self._counts.items()))
 
 
 class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # cannot be subscripted when it runs
-    """See the module docstring.
+    """Applies admission, limits and error mapping to every method, as the module docstring describes.
 
-    `admit`: raises the RaftmqError by which the caller of a method is refused whatever the request is, and is asked
-    before there is one. It says whether a stream of this caller may be silent for as long as it likes.
-    `budget`: see ``Arrivals``.
+    `admit` runs before the request is received. It raises a RaftmqError to reject the caller regardless of the request,
+    and returns whether this caller's streams may stay idle indefinitely. See ``Arrivals`` for `budget`.
     """
 
     def __init__(
@@ -126,8 +125,8 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         return known[1]
 
     def _wrap(self, method: str, handler: Handler) -> Handler:
-        """`handler` as one that is given a stream of bytes: gRPC would wait for a unary request without a limit, and
-        end a call whose request cannot be parsed with a bare INTERNAL."""
+        """Wrap `handler` so that it receives a stream of raw bytes. Otherwise gRPC would wait indefinitely for a unary
+        request, and end a call whose request cannot be parsed with a bare INTERNAL."""
         kind = next(kind for kind in _KINDS if getattr(handler, kind) is not None)
         behaviour = cast(Behaviour, getattr(handler, kind))
         if inspect.isasyncgenfunction(behaviour):
@@ -148,7 +147,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         return made
 
     def _guarded(self, method: str, behaviour: Behaviour) -> Behaviour:
-        """`behaviour` while there are not too many calls already, whose errors end the call with a status."""
+        """Wrap `behaviour` with the limit on concurrent calls and with error mapping."""
 
         async def admitted(request: Any, context: Context) -> Any:
             if self._in_flight >= self._limits.calls:
@@ -176,14 +175,15 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
 
     def _requests(self, method: str, behaviour: Behaviour, parse: Parse) -> Behaviour:
         async def messages(context: Context, *, is_trusted: bool) -> AsyncGenerator[Any, None]:
-            """Not gRPC's own iterator, which keeps the last message for as long as the next one takes, and longer."""
+            """Yield the parsed requests. gRPC's own iterator would keep each message in memory until after the next
+            arrives."""
             data = await self._arrivals.message(context)
             while data is not None:
                 message = self._parsed(data, parse)
                 del data
                 yield message
                 del message
-                # The next one may be a long time in coming. Those who may do nothing with it are not waited for.
+                # The next message may take long. Only trusted callers are waited for without a timeout.
                 data = await (read(context) if is_trusted else self._arrivals.message(context))
 
         async def call(_requests: AsyncIterator[bytes], context: Context) -> Any:
@@ -203,7 +203,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
 
 
 def _written(behaviour: Callable[[Any, Context], AsyncGenerator[Any, None]]) -> Behaviour:
-    """A behaviour that yields its responses, as one that writes them."""
+    """Adapt a behaviour that yields its responses to one that writes them."""
 
     async def call(request: Any, context: Context) -> None:
         async with aclosing(behaviour(request, context)) as responses:
@@ -214,7 +214,7 @@ def _written(behaviour: Callable[[Any, Context], AsyncGenerator[Any, None]]) -> 
 
 
 def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
-    """`behaviour`, whose errors end the call with a status. Cancellation passes: the client is gone.
+    """Wrap `behaviour` so that its errors end the call with a status. Cancellation propagates, as the client is gone.
 
     A stream's behaviour writes its responses itself and returns None.
     """
@@ -226,7 +226,7 @@ def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
             counts.add(method, "ABORTED")
             raise
         except _GONE:
-            # It has left in the middle of an answer: a cancellation that gRPC has yet to tell of.
+            # The client left during a response. This is a cancellation that gRPC has not reported yet.
             raise asyncio.CancelledError from None
         except Exception as error:  # noqa: BLE001  the edge of the process
             rejection = status_of(method, error, counts)
@@ -245,7 +245,7 @@ def guarded(method: str, behaviour: Behaviour, counts: CallCounts) -> Behaviour:
 
 
 def status_of(method: str, error: Exception, counts: CallCounts) -> grpc_status.WireStatus:
-    """What a call that has raised `error` ends with. It is counted."""
+    """Count a call that raised `error`, and return its status."""
     public = public_error(method, error)
     counts.add(method, public.reason)
     rejection = grpc_status.encode(public)
@@ -254,15 +254,15 @@ def status_of(method: str, error: Exception, counts: CallCounts) -> grpc_status.
 
 
 def told(method: str, error: Exception) -> types_pb2.Error:
-    """What a client is told of `error` in an answer of a stream, where it ends one request among others."""
+    """Return the client's view of `error` as a message, for failing one request among others in a stream."""
     message = grpc_status.to_message(public_error(method, error))
     forget_frames(error)
     return message
 
 
 def forget_frames(error: BaseException) -> None:
-    """Let `error`, which nobody will look at any more, keep no more than its text. By its traceback it holds all that
-    was under way, often itself, too: requests of many megabytes would stay until the garbage collector comes by."""
+    """Drop the tracebacks of an error that has been handled. They reference everything that was in flight, often in a
+    cycle, so requests of many megabytes would stay in memory until the next garbage collection."""
     cause: BaseException | None = error
     while cause is not None:
         cause.__traceback__ = None
@@ -270,7 +270,8 @@ def forget_frames(error: BaseException) -> None:
 
 
 def public_error(method: str, error: Exception) -> RaftmqError:
-    """What a client may know of `error`: all of a RaftmqError, of a bug an id that stands in the log."""
+    """Return the error that a client may see: a RaftmqError unchanged, or for a bug only an id that refers to the
+    log."""
     if isinstance(error, RaftmqError):
         return error
     error_id = secrets.token_hex(8)

@@ -1,13 +1,13 @@
-"""Messages of calls arrive: the one request of most, and the first of streams.
+"""Limits how many requests are being received at once: unary requests, and the first messages of streams.
 
-gRPC takes a request in as a whole once it is asked for, and does not say beforehand how large it is. So a node with a
-limit on its memory asks for no more requests at a time than have room if all of them are as large as they may be:
+gRPC receives a request in full once it is read, and does not report its size beforehand. So a node with a memory limit
+reads no more requests at a time than would fit if all had the maximum size:
 
-    calls ──> wait for a turn ──> ask for the request ──> it is there: the turn is over, and its size counts
-                                        └──> it takes long, and others wait: it counts as if it were as large as it may
-                                             be, and gives its turn up; where there is no room for that, it is refused
+    calls ──> wait for a turn ──> read the request ──> it arrives: the turn ends, and its real size counts
+                                        └──> it is slow, and others wait: it counts at the maximum size and
+                                             gives up its turn; if that does not fit, it is rejected
 
-Nearly all requests are small and there at once, so that turns are short.
+Nearly all requests are small and arrive at once, so turns are short.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ if TYPE_CHECKING:
     Context = aio.ServicerContext[Any, Any]
 
 _EOF = cast(Any, aio).EOF
-"""What reading gives where the client has closed its side; the stubs do not know it."""
+"""What a read returns when the client has closed its side. The type stubs lack it."""
 GRACE_PERIOD_S = 0.25
 """How long a request may take to arrive while others wait for their turn."""
 COPIES = 4
-"""What a request takes while it arrives, in its sizes: gRPC's slices, the bytes, the message."""
+"""Number of copies of a request in memory while it arrives: gRPC's slices, the bytes and the parsed message."""
 AT_ONCE_MIN = 4
 
 
 class Budget(Protocol):
-    """As ``MemoryBudget``."""
+    """The part of ``MemoryBudget`` that this module uses."""
 
     limit: int
 
@@ -44,9 +44,11 @@ class Budget(Protocol):
 
 
 class Arrivals:
+    """Receives requests within a timeout and, optionally, within the node's memory budget."""
+
     def __init__(self, largest: int, within_s: float, budget: Budget | None = None) -> None:
-        """`largest`: bytes that a request may have. `within_s`: how long one may take to arrive. `budget`: None, or
-        without a limit: any number may arrive at once."""
+        """`largest` is the maximum request size in bytes, and `within_s` is how long a request may take to arrive.
+        Without a limited `budget`, any number of requests may arrive at once."""
         self._largest = largest
         self._within_s = within_s
         self._budget = budget
@@ -55,7 +57,8 @@ class Arrivals:
             self._turns = asyncio.Semaphore(max(AT_ONCE_MIN, budget.limit // (COPIES * largest)))
 
     async def message(self, context: Context) -> bytes | None:
-        """None: the client has closed its side. Raises DeadlineExceeded and MemoryPressure."""
+        """Return the next message, or None if the client has closed its side. Raises DeadlineExceeded or
+        MemoryPressure."""
         arrival, turn = asyncio.timeout(self._within_s), None
         if self._turns is not None and self._budget is not None:
             await self._turns.acquire()
@@ -77,13 +80,13 @@ class Arrivals:
 
 
 async def read(context: Context) -> bytes | None:
-    """The next message, however long it takes; None: the client has closed its side."""
+    """Return the next message without a timeout, or None if the client has closed its side."""
     data = await context.read()
     return None if data is _EOF else cast(bytes, data)
 
 
 class _Turn:
-    """That of one request, until it gives it up or ends."""
+    """One request's turn to be received, which lasts until the request arrives or gives the turn up."""
 
     def __init__(self, turns: asyncio.Semaphore, budget: Budget, size: int, arrival: asyncio.Timeout) -> None:
         self.rejection: MemoryPressure | None = None
@@ -100,7 +103,7 @@ class _Turn:
             self._timer = loop.call_later(GRACE_PERIOD_S, self._give_up)
             return
         try:
-            # Half of the room is left to calls whose requests are there.
+            # Leave half of the budget to calls whose requests have arrived.
             self._budget.check(self._size + self._budget.allowed // 2)
         except MemoryPressure as error:
             self.rejection = error

@@ -1,7 +1,7 @@
-"""One port for TLS and for plain text, while a cluster moves from one to the other.
+"""Serves TLS and plain text on one port while a cluster migrates from one to the other.
 
-A gRPC port speaks either of them, never both. So the node's servers listen for each at a loopback port, and every
-connection is handed to one of the two by its first byte: a TLS handshake begins with 0x16, HTTP with a letter.
+A gRPC port supports only one of the two. So the node's servers listen on a loopback port for each, and every connection
+is proxied to one of them according to its first byte: a TLS handshake begins with 0x16, and HTTP with a letter.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ CLIENTS_MAX = 100
 _HANDSHAKE = 0x16
 _LOOPBACK = "127.0.0.1"
 _MAPPED = "::ffff:"
-"""Before an IPv4 address, at a socket that accepts both kinds."""
+"""The prefix of an IPv4 address on a dual-stack socket."""
 
 _origins: dict[str, str] = {}
-"""By the loopback connection that carries it on, as gRPC names it: the peer of each connection to a shared port."""
+"""Maps each loopback connection, as gRPC names it, to the real peer of the connection to the shared port."""
 
 
 def origin(peer: str) -> str:
-    """The client of a call, as gRPC would name it at a port of its own. `peer`: what ``context.peer()`` says."""
+    """Return the real client of a call in gRPC's format. `peer` is the value of ``context.peer()``."""
     return _origins.get(peer, peer)
 
 
@@ -45,10 +45,11 @@ def _peer(transport: asyncio.Transport, name: str) -> tuple[str, int]:
 
 
 class PlainTextClients:
-    """The hosts that are connected without TLS, or were within `CLIENTS_KEPT_S`: of these the newest `CLIENTS_MAX`."""
+    """Tracks the hosts that are connected without TLS, and the latest `CLIENTS_MAX` that were within
+    `CLIENTS_KEPT_S`."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
-        """`clock`: seconds."""
+        """`clock` returns the time in seconds."""
         self._clock = clock
         self._connected: Counter[str] = Counter()
         self._left: OrderedDict[str, float] = OrderedDict()
@@ -57,7 +58,7 @@ class PlainTextClients:
         self._connected[host] += 1
 
     def left(self, host: str) -> None:
-        """One of the connections from `host` is over."""
+        """Record that a connection from `host` has ended."""
         self._connected -= Counter([host])
         self._left[host] = self._clock()
         self._left.move_to_end(host)
@@ -70,8 +71,8 @@ class PlainTextClients:
 
 
 class SharedPort:
-    """Listens for others, and hands their connections to the loopback ports `secured` and `plain`. Beyond
-    `connections_max` open ones further connections are refused."""
+    """A listener that proxies each connection to the loopback port `secured` or `plain`. Connections beyond
+    `connections_max` are rejected."""
 
     def __init__(self, secured: int, plain: int, connections_max: int, clients: PlainTextClients | None = None) -> None:
         self.connections_max = connections_max
@@ -91,7 +92,7 @@ class SharedPort:
         self._listener.stop()
 
     def hand_on(self, arrival: _Arrival, first: bytes) -> None:
-        """Connect `arrival` with the server for what it speaks."""
+        """Proxy `arrival` to the TLS or the plain-text server, according to its first byte."""
         is_secured = first[0] == _HANDSHAKE
         if not is_secured and self._clients is not None:
             host = _peer(arrival.transport, "peername")[0]
@@ -105,7 +106,7 @@ class SharedPort:
     async def _connect(self, arrival: _Arrival, first: bytes, port: int) -> None:
         try:
             await asyncio.get_running_loop().create_connection(lambda: _Upstream(arrival, first), _LOOPBACK, port)
-        except OSError:  # the node stops
+        except OSError:  # the node is stopping
             arrival.transport.abort()
 
 
@@ -136,12 +137,12 @@ class _Side(asyncio.Protocol):
 
 
 class _Arrival(_Side):
-    """A connection from outside: it is handed on with its first byte."""
+    """An incoming connection, which is proxied once its first byte arrives."""
 
     def __init__(self, port: SharedPort) -> None:
         self._port = port
         self.left: Callable[[], None] | None = None
-        """Called at the end of a connection whose client is noted."""
+        """Called when the connection of a recorded plain-text client ends."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -167,7 +168,7 @@ class _Arrival(_Side):
 
 
 class _Upstream(_Side):
-    """The connection that carries an arrival on to one of the servers, beginning with the bytes that came `first`."""
+    """The loopback connection that carries an incoming connection to a server, starting with the bytes in `first`."""
 
     def __init__(self, arrival: _Arrival, first: bytes) -> None:
         self._arrival = arrival

@@ -1,11 +1,11 @@
-"""The shell around the consensus core: logs, state machines, pending acknowledgements, liveness, and one pump for them.
+"""The runtime around the Raft core: logs, state machines, pending acknowledgements and failure detection.
 
-Everything is synchronous but ``driver``, ``local_partitions`` and ``snapshots``, so that a simulator runs the code that
-runs in production::
+The manager and everything below it is synchronous, so the simulator runs the same code as production. asyncio appears
+only at the edges, such as ``local_partitions`` and ``driver``::
 
     broker ──> local_partitions (await) ──> manager ──> replica ──> raft.RaftNode (pure)
-                        │                      │          ├── log, replication
-                        v                      │          └── the state machine of the group (pure)
-                 partition_leader              ├── leadership (who leads what), liveness (heartbeats, deadlines)
-                        └── append             └── round() ──> rounds ──> driver: storage thread, transport
+                    │                          │           ├── log, replication
+                    v                          │           └── the group's state machine (pure)
+             leader.partition_leader           ├── liveness (leaders, heartbeats, timers)
+                    └── leader.append          └── round() ──> rounds ──> driver: storage thread, transport
 """

@@ -29,7 +29,7 @@ UNRECORDED_MIN_MS = 1_000
 
 
 def tick_draft(stamp: tuple[int, int]) -> Proposal:
-    """An entry that only lets time pass."""
+    """Return a proposal for an entry that only advances the log tick."""
     return Proposal(commands.VERSION, 0, commands.encode(commands.TickCommand()), stamp=stamp)
 
 

@@ -1,4 +1,4 @@
-"""asyncio executes what the pump ordered: rounds on a storage thread, reads on a reader thread, ticks by timers.
+"""Runs the replicas' I/O on asyncio: writes on a storage thread, reads on reader threads, and ticks on timers.
 
 One pass of the event loop makes one round. While the storage thread writes and syncs, further rounds queue up; the
 thread then takes them, writes one batch and syncs once: that is the group commit.
@@ -6,11 +6,11 @@ thread then takes them, writes one batch and syncs once: that is the group commi
     loop:     inputs ── wake ──> round() ── frames leave ──┐            persisted() <── call_soon_threadsafe ──┐
     storage:                                               └─> queue ──> write (one batch) ──> sync ───────────┘
 
-A failed write or sync is final: the driver stops for good and calls ``failed``, which ends the process. So is an
-unexpected error inside the pump: a round that broke off has taken work out of the cores that will never be written,
-and later rounds would report it as durable. A *stalled* write (nothing was applied) is tried again a little later, on
-the storage thread, while the loop goes on: RocksDB is behind, or the disk is full, and to others this node is one whose
-disk hangs.
+A failed write or sync is fatal: the driver stops permanently and calls ``failed``, which ends the process. So is an
+unexpected error inside the pump: an interrupted round has taken work out of the Raft cores that will never be written,
+and later rounds would report it as durable. A *stalled* write (nothing was applied) is retried a little later on the
+storage thread, while the event loop keeps running. It means that RocksDB is behind or the disk is full, and other nodes
+see this node as one whose disk hangs.
 """
 
 from __future__ import annotations
@@ -42,25 +42,25 @@ T = TypeVar("T")
 _log = structlog.get_logger(__name__)
 
 STALL_PAUSE_MAX_S = 0.1
-"""A longer pause is cut into such pieces: the stall may be over before, or the driver be stopped."""
+"""Maximum pause between retries of a stalled write. The stall may end early, or the driver may be stopped."""
 STALL_WARN_S = 1.0
 SLOW_SYNC_S = 0.5
-"""Sound disks take milliseconds. A replica that is behind for longer than `replica_lag_max_ms` is not in sync."""
+"""Healthy disks sync in milliseconds. A replica that lags for longer than `replica_lag_max_ms` is not in sync."""
 SYNCS_JUDGED, SYNCS_JUDGED_S = 3, 120.0
-"""A disk is judged by so many syncs, all of them within so many seconds."""
+"""A disk is judged by this number of syncs, all of which must have ended within this number of seconds."""
 STALL_TIMEOUT_S = 2.0
-"""How long a stopping driver waits for a stall to end. No answer has left that depends on the writes that wait."""
+"""How long a stopping driver waits for a stall to end. No response that depends on the stalled writes has been sent."""
 IDLE_SETTLE_S = 0.05
 GATHER_S = 0.005
-"""The longest that a round waits for a disk that is busy syncing. What arrives meanwhile could not be synced sooner
-anyway, and shares the round's frames and writes; a disk that hangs delays heartbeats by no more than this."""
+"""Maximum time that a round waits for a disk that is syncing. Inputs that arrive meanwhile could not be synced sooner
+anyway, and share the round's frames and writes. A hung disk delays heartbeats by no more than this."""
 WRITE_BYTES = 4 * 1024 * 1024
-"""Rounds are written together until their entries have so many bytes. RocksDB takes a batch with the GIL held: all that
-gathered while a disk hung for seconds, written at once, would keep the loop from its heartbeats for seconds more."""
+"""Rounds are combined into one write until their entries reach this size. RocksDB takes a batch with the GIL held, so
+writing the whole backlog of a disk that hung for seconds would block heartbeats for several more seconds."""
 
 
 class SystemClock:
-    """The real clocks."""
+    """The system's monotonic clock and wall clock."""
 
     def tick(self) -> Tick:
         return Tick(time.monotonic_ns() // 1_000_000)
@@ -71,34 +71,34 @@ class SystemClock:
 
 @dataclass(slots=True)
 class DriverStats:
-    """Since the start, in seconds. Written by the storage thread."""
+    """Storage statistics since the process started. Times are in seconds. The storage thread updates them."""
 
     queue: Histogram = field(default_factory=Histogram)
     """How long rounds waited for the storage thread."""
     write: Histogram = field(default_factory=Histogram)
     sync: Histogram = field(default_factory=Histogram)
     rounds: int = 0
-    """Written; several may share one write and one sync."""
+    """Number of rounds written. Several rounds may share one write and one sync."""
     stalls: int = 0
-    """Writes that the store put off."""
+    """Number of write attempts that stalled."""
     stalled: str = ""
-    """Why it puts off the write under way."""
+    """Why the current write is stalled, or the empty string."""
     busy_since: float | None = None
-    """``time.monotonic()`` at which the write or sync under way began."""
+    """The ``time.monotonic()`` at which the write or sync in progress began."""
     recent_syncs: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=SYNCS_JUDGED))
-    """(when it ended, how long it took) of the last syncs."""
+    """The end time and duration of the latest syncs."""
 
     def slow_sync_s(self, now: float) -> float:
-        """How long a sync takes where most of the last ones were slow, in seconds; 0: the disk keeps up, or has had
-        little to do lately. `now`: ``time.monotonic()``."""
+        """Return the typical sync time in seconds if most recent syncs were slow. Return 0 if the disk keeps up or has
+        been mostly idle. `now` is ``time.monotonic()``."""
         recent = [took for ended, took in tuple(self.recent_syncs) if now - ended < SYNCS_JUDGED_S]
         typical = median_low(recent) if len(recent) == SYNCS_JUDGED else 0.0
         return typical if typical >= SLOW_SYNC_S else 0.0
 
 
 class FatalErrors:
-    """Calls `fail` with an error that leaves the block, and goes on after it. Entered for every frame: a generator that
-    does the same takes five times as long."""
+    """A context manager that passes exceptions to `fail` and suppresses them. It is a class because it is entered for
+    every frame, and a generator takes five times as long."""
 
     __slots__ = ("_fail",)
 
@@ -126,9 +126,9 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._round_due = False
         self._gathering: asyncio.TimerHandle | None = None
-        """The round that waits for the disk, or for its time."""
+        """The timer of the round that is waiting for a sync to end."""
         self._syncing = 0
-        """Rounds whose sync has not been heard of."""
+        """Number of rounds whose sync has not been reported yet."""
         self._handed = 0
         """Rounds that the storage thread has not reported yet."""
         self._timer: asyncio.TimerHandle | None = None
@@ -138,7 +138,7 @@ class Driver:
         self._readers = ThreadPoolExecutor(2, thread_name_prefix="raftmq-reader")
         self._unsettled = False
         self._is_slow = False
-        """As it was logged last."""
+        """The disk state that was last logged."""
         self._stopped = False
         self._broken: BaseException | None = None
 
@@ -148,7 +148,7 @@ class Driver:
         self.wake()
 
     async def stop(self) -> None:
-        """Finish what is queued, then stop. Nothing is written or answered afterwards."""
+        """Finish the queued rounds, then stop. No writes or responses follow."""
         if self._stopped:
             return
         self._run_round()
@@ -163,19 +163,19 @@ class Driver:
         return self._queue.qsize()
 
     async def read_batches(self, generation: Generation, offset: Offset, end: Offset, max_bytes: int) -> list[BatchRow]:
-        """Batches for a reader, from disk, off the loop. Raises DataLoss where what is stored cannot be read."""
+        """Read batches from disk on a reader thread. Raises DataLoss if the stored data cannot be read."""
         read = partial(self._store.read_batches, generation, offset, end, max_bytes)
         return await self._for_reader(read, generation, f"the records at offset {offset}")
 
     async def read_entries(
         self, generation: Generation, first: LogIndex, last: LogIndex, max_bytes: int
     ) -> list[LogEntry]:
-        """See ``Store.read_entries``; off the loop. Raises DataLoss where what is stored cannot be read."""
+        """Run ``Store.read_entries`` on a reader thread. Raises DataLoss if the stored data cannot be read."""
         read = partial(self._store.read_entries, generation, first, last, max_bytes)
         return await self._for_reader(read, generation, f"the log from entry {first} on")
 
     async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
-        """What `work` finds in the store; off the loop. Raises DataLoss where what is stored cannot be read."""
+        """Run `work` on a reader thread and return its result. Raises DataLoss if the stored data cannot be read."""
         return await self._for_reader(partial(work, self._store), generation, what)
 
     async def _for_reader(self, read: Callable[[], T], generation: Generation, what: str) -> T:
@@ -189,7 +189,7 @@ class Driver:
             raise Unavailable(f"{what} cannot be read on this node now: {error}") from error
 
     def wake(self) -> None:
-        """There is work: make a round at the end of this pass of the loop, or soon if the disk is busy anyway."""
+        """Schedule a round at the end of this pass of the event loop, or shortly after if the disk is syncing."""
         if self._round_due or self._stopped:
             return
         self._round_due = True
@@ -215,7 +215,7 @@ class Driver:
                 self._handed += 1
                 self._queue.put(made)
             elif made is not None:
-                # It writes nothing, and all rounds before it are done: what it holds back for them may go now.
+                # The round writes nothing and all earlier rounds are done, so its held-back messages can be sent now.
                 self._replicas.persisted(made)
             for order in reads:
                 self._readers.submit(self._read, order)
@@ -258,16 +258,17 @@ class Driver:
                 self._replicas.read_done(result)
 
     def _read_failed(self, order: ReadOrder, error: StorageError) -> None:
-        """Rows that cannot be read cost one group its replica here, not the node: others hold the same entries."""
+        """Report unreadable rows. They cost one replica, not the node, because other replicas hold the same entries."""
         if not self._stopped and self._replicas is not None and self._replicas.read_failed(order, str(error)):
             _log.error("reading the log failed", group=order.group, first=order.first, error=str(error))
 
     def fatal(self) -> FatalErrors:
-        """For calls into the pump: an error that comes out of one leaves it in no state to go on from."""
+        """Return a context manager for calls into the pump, which cannot continue safely after any exception."""
         return self._fatal_errors
 
     def fail(self, error: BaseException) -> None:
-        """Storage or the pump failed: never go on. Also called by others that see such a failure."""
+        """Stop permanently because storage or the pump failed. Other components that see such a failure also call
+        this."""
         if self._broken is None:
             self._broken = error
             self._end()
@@ -286,7 +287,7 @@ class Driver:
                 self._write_and_sync(rounds)
                 self._post(partial(self._persisted, rounds))
         except Exception as error:  # noqa: BLE001
-            # Whatever it was, what is on disk is no longer known here.
+            # After any error, the state of the disk is unknown.
             self._post(partial(self.fail, error))
 
     def _write_and_sync(self, rounds: list[Round]) -> None:
@@ -319,7 +320,7 @@ class Driver:
             _log.info("the disk keeps up again")
 
     def _next_rounds(self) -> list[Round] | None:
-        """What is queued, at least one round and at most about ``WRITE_BYTES``; None when it is over."""
+        """Return the queued rounds, at least one and at most about ``WRITE_BYTES``, or None when the driver stops."""
         try:
             first = self._queue.get(timeout=IDLE_SETTLE_S if self._unsettled else None)
         except Empty:
@@ -380,5 +381,5 @@ class Driver:
 
 
 def _size(made: Round) -> int:
-    """Bytes of its entries; the rest is small."""
+    """Return the size of the round's entries in bytes. Its other writes are small."""
     return sum(entry.size for op in made.ops if isinstance(op, PutEntries) for entry in op.entries)

@@ -61,7 +61,7 @@ class HiddenOffsets:
         return len(self._runs)
 
     def add(self, entry: LogEntry) -> None:
-        """Take note of an applied entry. Its payload is not needed."""
+        """Record an applied entry. Its payload is not needed."""
         if entry.version != TRANSACTION_VERSION or not entry.count:
             return
         header = types_pb2.BatchHeader.FromString(entry.inline)

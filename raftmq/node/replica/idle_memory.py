@@ -1,12 +1,12 @@
-"""Gives memory back when a load is over. What a node holds for speed it holds for as long as nothing asks for more:
+"""Releases cached memory when a node becomes idle. Otherwise the node would keep all of the following::
 
-    tables of RocksDB that are not full, up to 64 MB for each family   ──written to files
-    blocks that RocksDB has read, up to 32 MB for each family          ──can be read again
-    the newest entries, for followers and consumers                    ──all but half a MB can be read from disk
-    what was freed, and stayed with the allocator                      ──given to the system
+    RocksDB's memtables, up to 64 MB per column family     ──flushed to files
+    RocksDB's block caches, up to 32 MB per column family  ──can be read again
+    the newest entries, for followers and consumers        ──all but half a MB can be read from disk
+    freed memory that the allocator has kept               ──returned to the system
 
-It happens once after each load, when RocksDB's memory has hardly changed for ``QUIET_LOOKS`` looks. A node that takes
-few records all the time keeps them in memory until they are worth a file.
+Memory is released once after each period of load, when RocksDB's memory use has hardly changed for ``QUIET_LOOKS``
+checks. A node with a steady trickle of records keeps them in memory until they are worth a file.
 """
 
 from __future__ import annotations
@@ -23,21 +23,24 @@ from raftmq.node.interfaces import StorageError, StorageExhausted
 LOOK_EVERY_S = 5.0
 QUIET_LOOKS = 3
 QUIET_BYTES = 1024 * 1024
-"""So little is written, or read anew, between two looks while a node is at rest."""
+"""A node counts as idle if RocksDB's memory use changes by less than this between two checks."""
 WORTH_BYTES = 8 * 1024 * 1024
 """Less than this stays in memory."""
 KEPT_BYTES = 512 * 1024
-"""Of the newest entries."""
+"""Size of the newest entries that stay in the entry cache."""
 
-_M_ARENA_MAX = -8  # of malloc.h
+_M_ARENA_MAX = -8  # from malloc.h
 
 _log = structlog.get_logger(__name__)
 
 
 def use_one_arena() -> None:
-    """Have all threads allocate from one heap (glibc), unless the environment says otherwise. To be called before there
-    are threads. Else each gets a heap of its own, whose free end `trim_allocator` cannot give back: 2 MB each after a
-    load. They seldom wait for each other: most of what they allocate, they allocate with the interpreter's lock."""
+    """Make all threads allocate from one glibc arena, unless the environment configures arenas. Call this before
+    starting threads.
+
+    Otherwise each thread gets its own arena, whose free end `trim_allocator` cannot release: 2 MB each after a period
+    of load. Threads seldom contend for the arena, because they mostly allocate with the GIL held.
+    """
     library = ctypes.CDLL(None)
     is_said = "MALLOC_ARENA_MAX" in os.environ or "arena_max" in os.environ.get("GLIBC_TUNABLES", "")
     if hasattr(library, "gnu_get_libc_version") and not is_said:
@@ -52,8 +55,12 @@ def trim_allocator() -> None:
 
 
 class IdleMemory:
-    """`unwritten`: bytes of RocksDB's tables and caches. `flush` frees them, on a thread of its own. `cached`: bytes of
-    entries in memory; `evict` brings them down to what it is given. `failed` is called if the disk is broken."""
+    """A background task that releases memory when the node is idle.
+
+    `unwritten` returns the size of RocksDB's memtables and caches in bytes, and `flush` frees them on a separate
+    thread. `cached` returns the size of the entries in memory, and `evict` reduces them to the given size. `failed` is
+    called if the disk fails.
+    """
 
     def __init__(
         self,
@@ -76,20 +83,20 @@ class IdleMemory:
         self._task = asyncio.create_task(self._run(), name="idle-memory")
 
     async def stop(self) -> None:
-        """Return when nothing of this touches the disk any more. Idempotent."""
+        """Stop the task and wait until it no longer uses the disk. This is idempotent."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait((self._task,))
 
     def is_due(self) -> bool:
-        """Look: whether a load is over, and has left enough behind."""
+        """Sample memory use, and return whether the node is idle and holds enough memory to be worth releasing."""
         held = self._unwritten()
         self._quiet = self._quiet + 1 if abs(held - self._last) < QUIET_BYTES else 0
         self._last = held
         return self._quiet >= QUIET_LOOKS and max(held, self._cached()) > WORTH_BYTES
 
     async def release(self) -> None:
-        """Give back what there is."""
+        """Evict cached entries, flush RocksDB and trim the allocator."""
         self._evict(KEPT_BYTES)
         work = asyncio.ensure_future(asyncio.to_thread(self._write_and_trim))
         try:

@@ -1,4 +1,4 @@
-"""The partitions of which this node has a replica, for callers that await: services above, the pump below."""
+"""The async interface through which services use the partitions that have a replica on this node."""
 
 from __future__ import annotations
 
@@ -39,16 +39,17 @@ from raftmq.node.replica.snapshots.transfer import LogReader
 from raftmq.settings import Overflow
 
 ROOM_LOOK_MS = 20
-"""How often the first of the producers that wait for room in a partition checks for it. Trims and consumer groups make
-room; checking is simpler than being notified by either."""
+"""How often the first producer blocked on a full partition retries. Trims and consumer groups free capacity, and
+polling is simpler than being notified by both."""
 
 Propose = Callable[[], None]
 InTurn = Callable[[Propose], Awaitable[None]]
-"""Calls what it is given, once, as soon as it may; raises what that raises, or why it has not called it."""
+"""Calls its argument once, as soon as that is allowed. It raises the argument's error, or the reason for not calling
+it."""
 
 
 class LocalPartitions(PartitionReader):
-    """What a ``PartitionReader`` can do, and all that changes partitions."""
+    """Extends ``PartitionReader`` with appends, commands, transactions, record deletion and leadership transfer."""
 
     def __init__(
         self,
@@ -63,18 +64,19 @@ class LocalPartitions(PartitionReader):
         super().__init__(replicas, reader, clock)
         self.backpressure = Backpressure(replicas.maintenance, clock, partition_of, name_of_queue)
         self.held_bytes = 0
-        """Of records that wait for room in their partition, or for their acknowledgement."""
+        """Size of the records that are blocked on a full partition or waiting for their acknowledgement."""
         self.memory_bytes = memory_bytes
-        """What they may take, over all partitions."""
+        """The limit on `held_bytes`, across all partitions."""
         self.budget = MemoryBudget(limit_bytes, lambda: self.held_bytes)
-        """Of the whole node."""
+        """The memory budget of the whole node."""
         self._room_queues: dict[GroupId, asyncio.Lock] = {}
-        """Of partitions where producers wait for room: one of them tries, the others wait for the lock."""
+        """One lock per full partition with blocked producers. The holder retries, and the others wait in line."""
 
     # -- who leads -------------------------------------------------------------------------------------------------
 
     async def until_coordinating(self, kind: type) -> None:
-        """Return once this node leads a group whose machine is of that `kind`: until then its upkeep has no work."""
+        """Wait until this node leads a group with a state machine of type `kind`. Until then its background task has no
+        work."""
         replicas, began = self.replicas, asyncio.Event()
         replicas.on_coordinating.append(began.set)
         try:
@@ -85,13 +87,13 @@ class LocalPartitions(PartitionReader):
             replicas.on_coordinating.remove(began.set)
 
     def leads(self, group_id: GroupId) -> bool:
-        """This node leads the group (its first entry of the term may still be under way)."""
+        """Return whether this node leads the group. The first entry of its term may still be uncommitted."""
         group = self.replicas.group(group_id)
         return group is not None and group.is_leader
 
     def leader_of(self, group_id: GroupId) -> tuple[NodeId, Term] | None:
-        """The leader as far as this node knows, by its own replica or by notice: whichever is of the newer term. A
-        replica that was taken out of its group, or only half added to it, hears nothing from the leader."""
+        """Return the leader known from the local replica or from a notice, whichever has the newer term. A replica that
+        was removed from its group, or only partly added, hears nothing from the leader."""
         group = self.replicas.group(group_id)
         notice = self.replicas.leaders.get(group_id)
         if group is not None and group.halted is None and (notice is None or notice.term <= group.node.term):
@@ -105,25 +107,25 @@ class LocalPartitions(PartitionReader):
         return () if notice is None else notice.in_sync
 
     def disk_of(self, node: NodeId) -> DiskLevel:
-        """How much room a node's disk has, as far as this one knows."""
+        """Return the last known free-space level of a node's disk."""
         heartbeats = self.replicas.heartbeats
         return heartbeats.disk if node == self.replicas.me.node else heartbeats.peer(node).disk
 
     def lateness_of(self, node: NodeId) -> int:
-        """How late a node expects to be with what it does, in milliseconds, as far as this one knows."""
+        """Return the last known event loop delay of a node, in milliseconds."""
         heartbeats = self.replicas.heartbeats
         return heartbeats.lateness if node == self.replicas.me.node else heartbeats.peer(node).lateness
 
     # -- commands --------------------------------------------------------------------------------------------------
 
     async def command(self, group_id: GroupId, draft: Proposal, timeout_ms: int) -> object:
-        """Replicate a command and return what the state machine answered."""
+        """Replicate a command and return the state machine's result."""
         answer: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self.begin_command(group_id, draft, partial(complete_future, answer))
         return await self._within(answer, timeout_ms, "the command was appended, but not committed in time")
 
     def begin_command(self, group_id: GroupId, draft: Proposal, done: Callable[[object], None]) -> None:
-        """As ``command``, for a caller that does not await: ``done`` gets the answer, or LeadershipLost."""
+        """Like ``command``, but pass the result, or LeadershipLost, to ``done`` instead of awaiting it."""
         try:
             self._led(group_id).propose_command(draft, done)
         except raft.NotLeader:
@@ -137,11 +139,11 @@ class LocalPartitions(PartitionReader):
     async def append(
         self, group_id: GroupId, request: AppendRequest, timeout_ms: int, in_turn: InTurn | None = None
     ) -> Ack:
-        """Append as the leader, and wait for the acks that the request asks for, at most `timeout_ms` (then
-        DeadlineExceeded with what is known).
+        """Append as the leader and wait for the requested acks. After `timeout_ms`, raise DeadlineExceeded with the
+        outcome as far as it is known.
 
-        ``in_turn`` calls what proposes the entry, where that must not happen at any time: messages that are settled
-        with a batch must not change under it. Besides what refuses records, see ``SettledBatches.draft``.
+        `in_turn` controls when the entry is proposed: messages that are settled with a batch must not change meanwhile.
+        Besides the admission errors, this raises those of ``SettledBatches.draft``.
         """
         arrived = self._clock.tick()
         deadline = Tick(arrived + timeout_ms)
@@ -173,8 +175,8 @@ class LocalPartitions(PartitionReader):
         return await answer
 
     def begin_append(self, group_id: GroupId, request: AppendRequest, timeout_ms: int, done: Done) -> bool:
-        """As ``append``, for plain records and a caller that does not await. False where something is to be awaited
-        first: nothing has happened then."""
+        """Like ``append``, for plain records and with a callback. Return False, without any effect, if the append would
+        first have to wait."""
         group = self.replicas.group(group_id)
         if group is None or not group.can_serve():
             return False
@@ -193,8 +195,8 @@ class LocalPartitions(PartitionReader):
     def _pending(
         self, group_id: GroupId, request: AppendRequest, arrived: Tick, deadline: Tick, done: Done
     ) -> PendingAppend:
-        """Its memory is released before ``done`` is called: not when the caller goes, but when the records are
-        acknowledged, or known not to be."""
+        """Wrap a request so that its memory is released just before ``done`` is called: when the records are
+        acknowledged or have failed, not when the caller is cancelled."""
 
         def ended(answer: Ack | RaftmqError) -> None:
             self.held_bytes -= request.records.size
@@ -237,8 +239,8 @@ class LocalPartitions(PartitionReader):
     def _room_deadline(
         self, leader: PartitionLeader, request: AppendRequest, deadline: Tick, timeout_ms: int
     ) -> Tick | None:
-        """Until when the records wait for room in their partition: a tenth of their time is left for the ack. None:
-        they do not wait, because no limit blocks, or they are a duplicate, which needs no room."""
+        """Return how long the records may block on a full partition, leaving a tenth of their timeout for the ack.
+        Return None if no limit blocks, or if they are a duplicate, which needs no capacity."""
         records, limits = request.records, request.limits
         if isinstance(records, PlainRecords):
             return None
@@ -250,7 +252,7 @@ class LocalPartitions(PartitionReader):
         return Tick(deadline - timeout_ms // 10)
 
     async def _with_room(self, group_id: GroupId, propose: Propose, until: Tick, in_turn: InTurn) -> None:
-        """Propose as soon as there is room, in order of arrival. Raises QueueFull where there is none by `until`."""
+        """Propose as soon as the records fit, in order of arrival. Raises QueueFull if they do not fit by `until`."""
         queue = self._room_queues.setdefault(group_id, asyncio.Lock())
         last_rejection = self.backpressure.last_rejection
         try:
@@ -278,8 +280,8 @@ class LocalPartitions(PartitionReader):
 
     @contextmanager
     def enlisting(self, group_id: GroupId, producer_id: ProducerId) -> Iterator[Enlistment]:
-        """Around what tells the coordinator that a transaction has records here, and the append of the first of them.
-        Raises NotLeader, NoLeader."""
+        """Hold an enlistment while the coordinator is notified and the transaction's first batch is appended. Raises
+        NotLeader or NoLeader."""
         enlistments = self._leader(group_id).enlistments
         enlistment = enlistments.begin(producer_id)
         try:
@@ -293,11 +295,12 @@ class LocalPartitions(PartitionReader):
         return self._leader(group_id).in_transaction(producer_id, epoch, now, wall_ms)
 
     async def end_transaction(self, group_id: GroupId, end: TransactionEnd, timeout_ms: int) -> None:
-        """Return when the end of a producer's transaction is committed here, now or before. Raises what refuses
-        records, NotLeader, DeadlineExceeded and LeadershipLost.
+        """Wait until the end of a producer's transaction is committed in this partition, now or earlier. Raises the
+        admission errors, NotLeader, DeadlineExceeded or LeadershipLost.
 
-        A leader that finds nothing to end may have been deposed without knowing it, or have the end still on its way:
-        so a quorum confirms it first, and what counts then is what is applied."""
+        A leader that finds nothing to end may have been deposed without knowing it, or the marker may still be in
+        flight. So a quorum first confirms the leadership, and only the applied state counts after that.
+        """
         deadline = Tick(self._clock.tick() + timeout_ms)
         await until_serving(self.replicas, self._clock, group_id, deadline)
         while (now := self._clock.tick()) < deadline:
@@ -348,9 +351,10 @@ class LocalPartitions(PartitionReader):
     # -- leadership ------------------------------------------------------------------------------------------------
 
     def transfer(self, group_id: GroupId, to: NodeId | None) -> NodeId:
-        """Hand leadership to an in-sync replica: `to`, or the one that is furthest. Returns the target's node.
+        """Transfer leadership to an in-sync replica: the one on `to`, or else the most up-to-date. Return the target
+        node.
 
-        Raises NotLeader, or PreconditionFailed where no replica fits.
+        Raises NotLeader, or PreconditionFailed if no replica qualifies.
         """
         group = self._led(group_id)
         if to == group.me.node:

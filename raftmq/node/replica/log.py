@@ -1,4 +1,4 @@
-"""The end of a log, and how entries are put onto it: offsets, stamps and the chain of hashes."""
+"""The in-memory side of a log: sealing new entries (offsets, stamps, hash chain), the entry cache, and extents."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ MAX_DRIFT_MS = 60_000
 class LogClock:
     """The two clocks that a leader writes into its log. State machines know no other time.
 
-    *Log tick*: the milliseconds for which the group has had a leader. It stands still while there is none, so whatever
-    is measured in it (producer expiry, leases) can only last longer than asked, never shorter. A new leader continues
+    *Log tick*: the milliseconds for which the group has had a leader. It stops while there is none, so whatever is
+    measured in it (producer expiry, leases) can only last longer than requested, never shorter. A new leader continues
     it from the last entry, plus the time that it saw the previous leader lead after that (``LogEnd.start_term``).
 
     *Wall stamp*: Unix milliseconds, never falling within a log. A term begins with the time that most nodes agree on
@@ -32,8 +32,8 @@ class LogClock:
     more than ``MAX_DRIFT_MS`` off that, the stamp does not follow the clock, and the event is counted. So one bad clock
     does not move retention or schedules by hours, neither when it is set, nor when its node is elected.
 
-    Stamps for one leader's entries of one term, on top of the stamps of the last entry before it. `wall_ms`: the time
-    at the beginning, which must be believed.
+    One instance stamps the entries of one term, continuing from the last entry before it. `wall_ms` is the time at the
+    start of the term, and is trusted.
     """
 
     def __init__(self, now: Tick, wall_ms: int, last_log_tick: int, last_wall_ms: int) -> None:
@@ -42,10 +42,10 @@ class LogClock:
         self._wall_began = wall_ms
         self._last_wall = last_wall_ms
         self.jumps = 0
-        """How often the wall clock was too far off to be believed."""
+        """How often the wall clock was too far off to be trusted."""
 
     def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
-        """(log tick, wall stamp) of an entry made now."""
+        """Return the log tick and wall stamp for an entry created now."""
         elapsed = max(0, now - self._began)
         expected = self._wall_began + elapsed
         if abs(wall_ms - expected) > MAX_DRIFT_MS:
@@ -69,7 +69,8 @@ class Proposal:
     payload: bytes = b""
     payload_crc: int | None = None
     stamp: tuple[int, int] | None = None
-    """(log tick, wall stamp) where the proposer had to know them; None: those of the entry before."""
+    """The log tick and wall stamp, if the proposer had to know them. With None, those of the previous entry are
+    used."""
 
     @property
     def size(self) -> int:
@@ -77,7 +78,7 @@ class Proposal:
 
 
 class _End(NamedTuple):
-    """What the next entry is sealed on."""
+    """The state that the next entry continues from."""
 
     chain: bytes
     offset: Offset
@@ -90,7 +91,7 @@ def _after(entry: LogEntry) -> _End:
 
 
 class LogEnd:
-    """Where one replica's log ends, sealed entries only; and the leader's clock for what comes next."""
+    """Seals entries onto the end of one replica's log, and keeps the leader's clock for new entries."""
 
     def __init__(self, anchor: Anchor, last: LogEntry | None) -> None:
         self._anchor = anchor
@@ -103,8 +104,8 @@ class LogEnd:
         self._term_tick = 0
         """The log tick at which the last term that this replica led began."""
         self.checkpoints_from: int | None = None
-        """The same, if this process may have missed time before that term (``checkpoints``). None: it has led before,
-        or it is the log's first leader."""
+        """Equal to `_term_tick` if this process may have missed time before that term (``clock_checkpoints``). It is
+        None if the process has led before, or is the log's first leader."""
 
     def _at(self, last: LogEntry | None) -> _End:
         if last is not None:
@@ -114,17 +115,17 @@ class LogEnd:
 
     @property
     def offset(self) -> Offset:
-        """Of the next record."""
+        """The offset of the next record."""
         return self._end.offset
 
     @property
     def chain(self) -> bytes:
-        """Over every entry so far."""
+        """The chain hash over all entries so far."""
         return self._end.chain
 
     @property
     def clock_jumps(self) -> int:
-        """How often the wall clock was not believed, in all terms that this replica led."""
+        """How often the wall clock was not trusted, in all terms that this replica led."""
         return self._earlier_jumps + (0 if self._clock is None else self._clock.jumps)
 
     def set_clock(self, now: Tick) -> None:
@@ -134,7 +135,7 @@ class LogEnd:
             self._stamp_seen = now
 
     def start_term(self, now: Tick, wall_ms: int, led_until: Tick | None = None) -> None:
-        """This node leads from here on. The clock outlives the term: what was proposed in it is sealed with it.
+        """Start the clock of a new term led by this node. The clock outlives the term, to seal what was proposed in it.
 
         An idle leader writes no entries, but its log tick runs. It stamped the last entry before this process had that
         entry, and was still leading at `led_until`. So its log tick advanced by at least the time between the two, and
@@ -149,12 +150,13 @@ class LogEnd:
         self._clock = LogClock(now, wall_ms, self._term_tick, self._end.wall_ms)
 
     def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
-        """(log tick, wall stamp) for a draft made now. Leader only; drafts are proposed in the order stamped."""
+        """Return the log tick and wall stamp for a proposal made now. Only a leader may call this, and it must propose
+        in the order of the stamps."""
         assert self._clock is not None, "only a leader stamps entries"
         return self._clock.stamp(now, wall_ms)
 
     def seal(self, entry: Entry) -> LogEntry:
-        """The entry as it will lie on disk. Raises CorruptEntry where a leader's entry does not continue this log."""
+        """Return the entry in its stored form. Raises CorruptEntry if a leader's entry does not continue this log."""
         payload = entry.payload
         if isinstance(payload, LogEntry):
             if payload.base_offset != self._end.offset or not chain_follows(self._end.chain, payload):
@@ -171,8 +173,9 @@ class LogEnd:
         return sealed
 
     def _seal_own(self, entry: Entry) -> LogEntry:
-        """No clock is needed: who won an election and heard of a newer term in the same pass has never started one, and
-        left the first entry of its term, which has no stamp."""
+        """Seal an entry that this node created. This must work without a clock: a replica that won an election and
+        learned of a newer term in the same pass never started one, yet left its term's first entry, which has no stamp.
+        """
         draft = _draft(entry)
         # Not the clock's newest stamp: entries that were stamped before may follow, and stamps never fall.
         log_tick, wall_ms = draft.stamp or (self._end.log_tick, self._end.wall_ms)
@@ -194,11 +197,11 @@ class LogEnd:
         )
 
     def trimmed(self, anchor: Anchor) -> None:
-        """The log begins after `anchor` now."""
+        """Record that the log now begins after `anchor`."""
         self._anchor = anchor
 
     def truncate(self, last: LogEntry | None) -> None:
-        """The log ends with `last` now; None: nothing is left of it."""
+        """Record that the log now ends with `last`, or is empty if `last` is None."""
         self._end = self._at(last)
 
 
@@ -213,8 +216,8 @@ def _draft(entry: Entry) -> Proposal:
 
 
 class EntryCache:
-    """A contiguous run of entries in memory. That of a replica ends at the log's end, and is what followers and tailing
-    consumers ask for again and again.
+    """A contiguous run of entries in memory. A replica's cache ends at the end of its log, and serves the frequent
+    reads of followers and tailing consumers.
 
     An entry must stay here until it can be read from the store, so ``evict`` takes the limit up to which that holds.
     """
@@ -226,12 +229,12 @@ class EntryCache:
 
     @property
     def first_index(self) -> LogIndex:
-        """Index of the oldest entry held; one past the log's end where none is."""
+        """The index of the oldest cached entry, or one past the end of the log if the cache is empty."""
         return self._first
 
     @property
     def next_index(self) -> LogIndex:
-        """After the newest entry held."""
+        """The index after the newest cached entry."""
         return LogIndex(self._first + len(self._entries))
 
     def append(self, entries: Sequence[LogEntry]) -> None:
@@ -284,8 +287,8 @@ class EntryCache:
         return tuple(self._entries[start:end])
 
     def offset_at(self, wall_ms: int) -> Offset | None:
-        """First offset of what was appended at `wall_ms` or later, the log's end where nothing was; None if the tail
-        does not reach back so far."""
+        """Return the first offset appended at `wall_ms` or later, or the end of the log if there is none. Return None
+        if the cache does not reach back that far."""
         position = bisect_left(self._entries, wall_ms, key=lambda entry: entry.wall_ms)
         if position == 0:
             return None
@@ -293,11 +296,12 @@ class EntryCache:
 
     @property
     def first_offset(self) -> Offset | None:
-        """Of the oldest entry held; None where none is."""
+        """The offset of the oldest cached entry, or None if the cache is empty."""
         return self._entries[0].base_offset if self._entries else None
 
     def batches(self, offset: Offset, end: Offset, max_bytes: int) -> list[LogEntry] | None:
-        """Data entries from the one that holds `offset`, below `end`; None if the tail does not reach back so far."""
+        """Data entries from the one that holds `offset`, below `end`; None if the cache does not reach back that
+        far."""
         if not self._entries or self._entries[0].base_offset > offset:
             return None
         position = bisect_right(self._entries, offset, key=lambda entry: entry.next_offset)
@@ -316,19 +320,20 @@ class EntryCache:
 
 
 class EntryCacheBudget:
-    """What the tails of all groups may hold together, in bytes. Who has had nothing to do for longest gives first."""
+    """Limits the total size of all entry caches, in bytes. The least recently active group is evicted from first."""
 
     STEPS = 8
-    """So many groups are asked to give at one time, at most: what is not applied cannot go yet, however often."""
+    """Maximum number of groups to evict from in one call. Unapplied entries cannot be evicted, however often it is
+    tried."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._held: dict[GroupId, tuple[Replica, int]] = {}
-        """What each group held when it was looked at last; the longest idle first."""
+        """The last measured cache size of each group, least recently active first."""
         self.total = 0
 
     def used(self, replica: Replica) -> None:
-        """`replica` has had something to do."""
+        """Mark `replica` as recently active, and evict entries if the total exceeds the limit."""
         self._note(replica)
         steps = min(self.STEPS, len(self._held))
         while self.total > self._limit and steps:
@@ -338,7 +343,7 @@ class EntryCacheBudget:
             steps -= 1
 
     def shrink(self, most: int) -> None:
-        """Bring all tails down to `most` bytes together, as far as the disks have what goes."""
+        """Shrink all caches to `most` bytes in total, evicting only entries that are on disk."""
         for group, _ in list(self._held.values()):
             if self.total <= most:
                 return
@@ -346,7 +351,7 @@ class EntryCacheBudget:
             self._note(group)
 
     def forget(self, group_id: GroupId) -> None:
-        """The group is gone."""
+        """Forget a removed group."""
         _, held = self._held.pop(group_id, (None, 0))
         self.total -= held
 
@@ -358,31 +363,32 @@ class EntryCacheBudget:
 
 
 EXTENTS_MAX = 256
-"""Extents of one log in memory. More are joined."""
+"""Maximum number of extents per log. Beyond it, extents are merged."""
 
 
 _OF_ALL = 32
-"""An extent is at most so small a part of the log, in bytes and in time: retention is as exact as that."""
+"""A merged extent covers at most 1/32 of the log, in bytes and in time. This is the precision of retention."""
 
 
 _OF_THE_REST = 4
-"""And of what is behind it: so exact is the depth of a partition, however short what is unread is beside the log."""
+"""It also covers at most 1/4 of what follows it. This is the precision of a partition's depth, however small the unread
+part of the log is."""
 
 
 @frozen
 class Extent:
-    """Consecutive entries."""
+    """A summary of a run of consecutive entries."""
 
     first_index: LogIndex
     last_index: LogIndex
     first_offset: Offset
-    """Of its first record."""
+    """The offset of its first record."""
     next_offset: Offset
-    """After its last record."""
+    """The offset after its last record."""
     size: int
     """Bytes of rows and payloads."""
     record_bytes: int
-    """Those of them that are of entries with records."""
+    """The part of `size` that belongs to entries with records."""
     first_wall_ms: int
     last_wall_ms: int
 
@@ -402,18 +408,18 @@ class Extent:
 
 
 class Extents:
-    """The applied entries of one log that are still on disk. Applied ones only: they are never truncated."""
+    """The extents of a log's applied entries that are still on disk. Applied entries are never truncated."""
 
     __slots__ = ("_extents", "hidden", "record_bytes", "restored_ms", "size")
 
     def __init__(self) -> None:
         self.restored_ms = 0
-        """When the cluster was restored from a backup; 0: it was not."""
+        """When the cluster was restored from a backup, or 0 if it never was."""
         self._extents: list[Extent] = []
         self.size = 0
-        """Bytes of all of them."""
+        """Total size of all extents in bytes."""
         self.record_bytes = 0
-        """Those of entries with records."""
+        """The part of `size` that belongs to entries with records."""
         self.hidden = HiddenOffsets()
 
     def __len__(self) -> int:
@@ -426,7 +432,7 @@ class Extents:
         return self._extents[position]
 
     def add(self, entry: LogEntry) -> None:
-        """`entry` has been applied. Its payload is not needed."""
+        """Add an applied entry. Its payload is not needed."""
         size = entry.stored_bytes
         record_bytes = size if entry.count else 0
         offsets = entry.base_offset, entry.next_offset
@@ -441,11 +447,11 @@ class Extents:
 
     def age_ms(self, extent: Extent, wall_ms: int) -> int:
         """How long ago the newest record of `extent` was appended, or restored. The time between a backup and its
-        restore does not count: whatever removes old records would remove what was restored at once."""
+        restore does not count: otherwise retention would remove the restored records at once."""
         return wall_ms - max(extent.last_wall_ms, self.restored_ms)
 
     def drop_below(self, index: LogIndex) -> None:
-        """Entries below `index` are gone. An extent that reaches across it stays, as a whole."""
+        """Drop the extents below `index`. An extent that spans it is kept whole."""
         gone = 0
         while gone < len(self._extents) and self._extents[gone].last_index < index:
             self.size -= self._extents[gone].size
@@ -456,8 +462,8 @@ class Extents:
         del self._extents[:gone]
 
     def releasable(self, gone: int, needed_from: LogIndex, held_bytes_max: int) -> int:
-        """How many of the `gone` oldest extents may leave the disks. `needed_from`: the first entry that some replica
-        lacks, for which up to `held_bytes_max` are kept."""
+        """Return how many of the `gone` oldest extents may be removed from disk. `needed_from` is the first entry that
+        some replica lacks, and up to `held_bytes_max` bytes are kept for it."""
         held = 0
         while gone > 0 and self._extents[gone - 1].last_index >= needed_from:
             held += self._extents[gone - 1].size
@@ -467,7 +473,7 @@ class Extents:
         return gone
 
     def _join(self) -> None:
-        """Join neighbours that together are small beside the log and beside what is behind them.
+        """Merge neighbours that together are small compared with the log and with what follows them.
 
         Sizes grow with the distance from the end, so that there are about as many as the log is long in powers of two.
         Should that be too many, those near the end may be larger. Of those that are large beside the log, there are
@@ -479,7 +485,8 @@ class Extents:
             larger += 1
 
     def _joined(self, larger: int) -> list[Extent]:
-        """`larger`: how often what is behind an extent is doubled."""
+        """Return the merged extents. The size that follows an extent is doubled `larger` times, to allow more
+        merges."""
         first, *others = self._extents
         newest, behind = self._extents[-1].last_wall_ms, self.size - first.size
         size_max, span_max = self.size // _OF_ALL, (newest - first.first_wall_ms) // _OF_ALL

@@ -1,6 +1,6 @@
-"""What is done for every replica at intervals: its derived state is written, and old records are trimmed.
+"""Periodic work for every replica: flushing derived state and trimming old records.
 
-Which records may go: decided from what the log itself says, by the leader of a partition. Pure.
+The leader of a partition decides which records to remove, from the log alone. The decision is pure.
 
 A log is summed up as *extents*, runs of applied entries. Retention drops whole extents, the oldest first:
 
@@ -9,8 +9,8 @@ A log is summed up as *extents*, runs of applied entries. Retention drops whole 
     by size     without it, retention_bytes are still there
 
 What is *read* and what is *replicated* end in two different places. Records below ``log_start_offset`` are gone for
-readers at once. Entries below ``raft_start`` are removed from the disks, and that point waits for replicas that
-still have to get them::
+readers at once. Entries below ``raft_start`` are removed from the disks, and that point waits for replicas that still
+have to get them::
 
     entries     1 ....... raft_start ....... log start ............ applied
                 removed       | kept for a slow    |  kept for readers
@@ -57,19 +57,19 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 RECLAIM_BYTES = 1024 * 1024
-"""Entries that only replicas needed are worth a command of their own from so many bytes on."""
+"""Entries that were kept only for lagging replicas get a trim of their own once they reach this size."""
 
 
 @frozen
 class Retention:
-    """What a topic wants to keep at least. 0: without limit."""
+    """The minimum that a topic retains. A value of 0 means no limit."""
 
     age_ms: int = 0
     size_bytes: int = 0
     done_below: Offset = Offset(0)
-    """Whatever age and size say: the records before this are not needed any more."""
+    """Records before this offset are no longer needed, regardless of age and size."""
     kept_from: Offset | None = None
-    """Whatever age and size say: records from here on stay."""
+    """Records from this offset on are kept, regardless of age and size."""
 
     def __bool__(self) -> bool:
         return bool(self.age_ms or self.size_bytes or self.done_below)
@@ -86,10 +86,10 @@ def plan_trim(
     held_bytes_max: int,
     reclaim_bytes: int = RECLAIM_BYTES,
 ) -> TrimCommand | None:
-    """The command to propose now, or None where it would not be worth one.
+    """Return the trim to propose now, or None if it is not worthwhile.
 
-    ``needed_from``: first entry that a replica which is waited for does not have. Entries below the new log start
-    are kept for it as long as they are at most ``held_bytes_max``; beyond that it will need a snapshot.
+    ``needed_from`` is the first entry that a lagging replica lacks. Up to ``held_bytes_max`` bytes of entries below the
+    new log start are kept for it; beyond that it will need a snapshot.
     """
     gone = _expired(extents, retention, log_start, wall_ms)
     if gone == 0:
@@ -102,7 +102,7 @@ def plan_trim(
 
 
 def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms: int) -> int:
-    """How many of the oldest extents no reader may ask for any more, those included that are trimmed already."""
+    """Return how many of the oldest extents have expired, including those that are already trimmed."""
     left, kept_from = extents.size, retention.kept_from
     for position in range(len(extents)):
         extent = extents[position]
@@ -116,7 +116,7 @@ def _expired(extents: Extents, retention: Retention, log_start: Offset, wall_ms:
 
 
 def _released(extents: Extents, gone: int, needed_from: LogIndex, held_bytes_max: int) -> tuple[LogIndex, int]:
-    """(first entry to keep, bytes before it) of the `gone` oldest extents."""
+    """Return the first entry to keep among the `gone` oldest extents, and the bytes before it."""
     position = extents.releasable(gone, needed_from, held_bytes_max)
     if position == 0:
         return LogIndex(0), 0
@@ -124,13 +124,13 @@ def _released(extents: Extents, gone: int, needed_from: LogIndex, held_bytes_max
 
 
 TRIM_INTERVAL = 5
-"""How often a leader asks whether records of its partition may go, in election timeouts."""
+"""How often a leader checks its partition for records to remove, in election timeouts."""
 WAITED_FOR = 10
-"""A replica whose node was not heard of for so many election timeouts, or is known to be down, holds nothing back."""
+"""No entries are kept for a replica whose node is down, or has been silent for this number of election timeouts."""
 
 
 class LogMaintenance:
-    """``hosted`` is the owner's: every replica of this node."""
+    """Flushes, trims and compacts the logs of a node. ``hosted`` is the owner's live mapping of all local replicas."""
 
     def __init__(
         self, hosted: Mapping[GroupId, Replica], heartbeats: NodeHeartbeats, now: Tick, settings: ReplicaSettings
@@ -141,11 +141,11 @@ class LogMaintenance:
         self._hold: Callable[[GroupId, Offset], bool] = lambda group, below: True
         self.compactor = Compactor(lambda group, below: self._hold(group, below))
         self.overflows = Overflows()
-        """What there was no room for."""
+        """Counts of the records that depth limits rejected or dropped."""
         self._removes_acked: set[GroupId] = set()
         """Partitions whose topic is known not to be compacted. Only in these do queue groups remove the records that
-        they have acknowledged: a trim removes a prefix, and would take the newest record of each key with it. A node
-        that has just started can lead a partition before it knows the topic's settings, and removes nothing then."""
+        they have acknowledged: a trim removes a prefix, and would take the latest value of a key with it. A node that
+        has just started can lead a partition before it knows the topic's settings, and removes nothing then."""
         self.consumed_positions = ConsumedPositions(hosted.get, self._removes_acked.__contains__)
         self.tails = EntryCacheBudget(settings.tail_bytes)
         self._hosted = hosted
@@ -156,10 +156,10 @@ class LogMaintenance:
         self._held_bytes_max = settings.held_bytes_max
         self._reclaim_bytes = RECLAIM_BYTES
         self._prepared: dict[GroupId, TrimCommand] = {}
-        """What was wanted when queues were last asked to put aside what they need of it."""
+        """The pending trims for which queue groups were last asked to copy the records that they still need."""
         self._windows: dict[GroupId, Window] = {}
         self._unset: set[GroupId] = set()
-        """Partitions whose window may be another than it is to be."""
+        """Partitions whose deduplication window may differ from the configured one."""
         self._unflushed: set[GroupId] = set()
         self._trimming: set[GroupId] = set()
         """Partitions with a trim that was proposed here, and is not decided yet."""
@@ -171,9 +171,8 @@ class LogMaintenance:
         windows: Mapping[GroupId, Window],
         compaction: Mapping[GroupId, Compaction] | None = None,
     ) -> None:
-        """What topics ask of the partitions on this node, from now on: what they are to keep at least, how long they
-        are to remember message ids, and whether only the newest record of each key is to stay. Partitions that are not
-        named keep everything, and remember no ids."""
+        """Replace the topic settings of all local partitions: retention, the deduplication window for message ids, and
+        compaction. Partitions that are not listed keep all records and remember no ids."""
         self._retention, self._windows, self._unset = dict(retention), dict(windows), set(windows)
         self.compactor.settings = dict(compaction or {})
         self._removes_acked.update(retention)
@@ -182,7 +181,7 @@ class LogMaintenance:
     def apply_to(
         self, group_id: GroupId, retention: Retention | None, window: Window | None, compaction: Compaction | None
     ) -> None:
-        """As ``apply_settings``, for one partition; the others stay as they are."""
+        """Like ``apply_settings``, but change only one partition."""
         _put(self._retention, group_id, retention)
         _put(self._windows, group_id, window)
         _put(self.compactor.settings, group_id, compaction)
@@ -195,11 +194,11 @@ class LogMaintenance:
         self._removes_acked.discard(group_id)
 
     def retention(self, group_id: GroupId) -> Retention | None:
-        """What a partition is to keep at least; None: everything."""
+        """Return the retention of a partition, or None if it keeps everything."""
         return self._retention.get(group_id)
 
     def progressed(self, replica: Replica) -> None:
-        """Its state machine may be ahead of what was written of it."""
+        """Schedule a flush if the replica's state machine is ahead of its stored state."""
         machine = replica.machine
         if machine.applied_index != replica.flushed:
             self._unflushed.add(replica.id)
@@ -207,16 +206,16 @@ class LogMaintenance:
             self.queued.add(replica.id)
 
     def has_no_queues(self, group_id: GroupId) -> None:
-        """The partition has no queue groups, until an entry makes some."""
+        """Record that the partition has no queue groups, until an entry creates one."""
         self.queued.discard(group_id)
 
     def hold_before_trim(self, hold: Callable[[GroupId, Offset], bool]) -> None:
-        """Before a partition is trimmed below an offset, ``hold`` what its queues need of that beside the log, or may
-        need. It returns False where there is no room for it."""
+        """Set the callback that runs before a partition is trimmed below an offset. It copies the records that queue
+        groups may still need out of the log, and returns False if there is no capacity for them."""
         self._hold = hold
 
     def leads(self, group_id: GroupId) -> None:
-        """A leadership has begun here."""
+        """Record that this node has begun to lead the group."""
         if group_id in self._windows:
             self._unset.add(group_id)
 
@@ -234,20 +233,20 @@ class LogMaintenance:
         held_bytes_max: int | None = None,
         reclaim_bytes: int | None = None,
     ) -> None:
-        """For tests and simulations, which cannot wait as long as the defaults: see ``plan_trim``."""
+        """Override the defaults, which take too long for tests and simulations. See ``plan_trim``."""
         self._trim_interval = self._trim_interval if trim_interval is None else trim_interval
         self._waited_for = self._waited_for if waited_for is None else waited_for
         self._held_bytes_max = self._held_bytes_max if held_bytes_max is None else held_bytes_max
         self._reclaim_bytes = self._reclaim_bytes if reclaim_bytes is None else reclaim_bytes
 
     def deadline(self) -> Tick:
-        """When the next of them is due."""
+        """Return when the next periodic task is due."""
         return min(self._next_flush, self._next_trim, self._next_windows)
 
     # -- derived state -----------------------------------------------------------------------------------------------
 
     def flush(self, now: Tick) -> list[WriteOp]:
-        """If it is time: what is to be written. It needs no sync of its own: whatever is lost of it is replayed."""
+        """Return the writes of derived state if a flush is due. They need no sync, because lost state is replayed."""
         if now < self._next_flush:
             return []
         self._next_flush = turn_after(now, self._flush_interval)
@@ -260,8 +259,8 @@ class LogMaintenance:
     # -- commands ----------------------------------------------------------------------------------------------------
 
     def propose(self, now: Tick, wall_ms: int) -> list[GroupId]:
-        """What is due in partitions that are led here: windows of message ids, and trims. Returns those with a
-        proposal."""
+        """Propose the window changes and trims that are due in the partitions that this node leads. Return the groups
+        with a proposal."""
         proposed: list[GroupId] = []
         if now >= self._next_windows:
             self._next_windows = turn_after(now, self._flush_interval)
@@ -271,7 +270,8 @@ class LogMaintenance:
         return proposed
 
     def _set(self, group_id: GroupId, now: Tick, wall_ms: int) -> bool:
-        """Only the leader changes a window: once it is right here, it stays until another is wanted or led."""
+        """Propose the partition's window if necessary. Only the leader changes it, so once it is right it stays right
+        until the settings or the leader change."""
         group, window = self._hosted.get(group_id), self._windows[group_id]
         leadership = None if group is None else group.leadership
         if leadership is None or leadership.remembers(window):
@@ -290,8 +290,8 @@ class LogMaintenance:
         ]
 
     def checkpoint_clock(self, replica: Replica, now: Tick, wall_ms: int, *, hands_over: bool = False) -> bool:
-        """Propose a clock checkpoint if one is due (``checkpoints``), and return whether it was proposed. Coordinators
-        have no tick command, so theirs is a trim that removes nothing."""
+        """Propose a clock checkpoint if one is due (``clock_checkpoints``), and return whether it was proposed.
+        Coordinators have no tick command, so theirs is a trim that removes nothing."""
         if not replica.can_serve():
             return False
         stamp = replica.stamp(now, wall_ms)
@@ -362,9 +362,9 @@ class LogMaintenance:
         return True
 
     def deletion(self, group_id: GroupId, before: Offset, now: Tick) -> TrimCommand | None:
-        """The command that deletes all committed records before an offset of a partition that is led here. None: ask
-        again in a moment, for queues are still putting aside what they need. Raises PreconditionFailed where they keep
-        some of it."""
+        """Return the command that deletes all committed records before an offset of a partition that this node leads.
+        Return None while queue groups are still copying the records that they need; call again shortly. Raises
+        PreconditionFailed if they retain some of the records."""
         replica = self._hosted[group_id]
         queues = replica.machine.queues if isinstance(replica.machine, PartitionMachine) else None
         if queues:
@@ -391,8 +391,9 @@ class LogMaintenance:
     def _released(
         self, group_id: GroupId, queues: Queues, command: TrimCommand, log_start: Offset
     ) -> TrimCommand | None:
-        """What of a trim can go now; None: nothing. What a queue still needs is put aside first, then it goes like the
-        rest. Where it cannot be, it stays, and so does everything behind it."""
+        """Return the part of a trim that can run now, or None. Records that a queue group still needs are first copied
+        out of the log, and then trimmed like the rest. If they cannot be copied, they stay, and so do all later
+        records."""
         before = self._prepared.pop(group_id, None)
         wanted = command.log_start_offset
         free = queues.bound(min(wanted, queues.known_below()))
@@ -403,7 +404,7 @@ class LogMaintenance:
         self._prepared[group_id] = command
         if before is None:
             return None
-        # What was wanted at the last look, and no more: there is always something new that has to be put aside first.
+        # Trim no further than planned at the last check, because there are always new records to copy first.
         start, index = min(before.log_start_offset, wanted), min(before.raft_start, command.raft_start)
         return TrimCommand(start, index) if start > log_start else None
 
@@ -413,8 +414,8 @@ class LogMaintenance:
         return _released(replica.extents, len(replica.extents), self._needed_from(replica, now), held_bytes_max)
 
     def _needed_from(self, replica: Replica, now: Tick) -> LogIndex:
-        """The first entry that some replica does not have which may come back for it soon. One that has not answered
-        in this term has none; one that was silent for long is not waited for: it will need a snapshot."""
+        """Return the first entry that is missing on a replica that may need it soon. A replica that has not responded
+        in this term counts as having no entries. One that has long been silent is ignored, and will need a snapshot."""
         node = replica.node
         others = sorted(node.membership.all - {replica.me})
         gone = self._heartbeats.is_gone
@@ -430,7 +431,7 @@ def _put(settings: dict[GroupId, T], group_id: GroupId, value: T | None) -> None
 
 
 def trim_draft(machine: AnyMachine, command: TrimCommand, stamp: tuple[int, int]) -> Proposal:
-    """A trim in the words of the state machine."""
+    """Return a proposal that encodes the trim for this kind of state machine."""
     if isinstance(machine, GroupsMachine):
         return Proposal(group_commands.VERSION, 0, group_commands.encode(Trim(command.raft_start)), stamp=stamp)
     if isinstance(machine, TransactionsMachine):

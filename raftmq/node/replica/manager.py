@@ -1,7 +1,8 @@
-"""All replicas of one node: one pump, one batch for the disk, one frame per peer and round, one deadline heap.
+"""Runs all replicas of one node in *rounds*. Each round yields one write batch, and one frame per peer and channel.
 
-Synchronous, like the groups it holds. A driver (asyncio in production, virtual time in simulation) calls ``round``
-whenever ``wake`` asked for it, ``tick`` at ``next_deadline``, and reports what became durable.
+The manager is synchronous, like its replicas, and keeps their timers in one heap. A driver (asyncio in production,
+virtual time in the simulator) calls ``round`` whenever ``wake`` requests it and ``tick`` at ``next_deadline``, and
+reports which rounds have become durable.
 """
 
 from __future__ import annotations
@@ -49,10 +50,11 @@ AT_ONCE = 200
 
 
 class Worklist:
-    """Groups with something to do, in order of their arrival; a limited number of them are looked at in a round.
+    """The groups that have work, in order of arrival. Each round takes a limited number of them.
 
-    After the death of a node, or when a large topic is created, thousands have work at once. In a single round
-    everything else would wait for longer than leaders may be silent, heartbeats too. `wake`: have another round made.
+    After a node dies, or when a large topic is created, thousands of groups have work at once. A single round for all
+    of them would delay everything else, including heartbeats, for longer than an election timeout. `wake` requests
+    another round.
     """
 
     def __init__(self, wake: Callable[[], None]) -> None:
@@ -60,17 +62,17 @@ class Worklist:
         self._waiting: dict[GroupId, None] = {}
 
     def add(self, *group_ids: GroupId) -> None:
-        """These have something to do."""
+        """Schedule groups for a round."""
         if group_ids:
             self._waiting.update(dict.fromkeys(group_ids))
             self._wake()
 
     def discard(self, group_id: GroupId) -> None:
-        """The group is gone."""
+        """Forget a removed group."""
         self._waiting.pop(group_id, None)
 
     def take(self) -> list[GroupId]:
-        """Groups for this round, by number. The others are for the next one."""
+        """Return the groups for this round, sorted by id. The others stay for the next round."""
         first = list(islice(self._waiting, AT_ONCE))
         for group_id in first:
             del self._waiting[group_id]
@@ -81,26 +83,27 @@ class Worklist:
 
 @frozen
 class ReplicaSettings:
-    """Knobs of the shell, in milliseconds and bytes."""
+    """Settings for all replicas of a node. Times are in milliseconds and sizes in bytes."""
 
     raft: RaftConfig
     replica_lag_max: int = 2000
     tail_bytes: int = 64 * 1024 * 1024
-    """For the newest entries of all groups together."""
+    """Total size of the entry caches of all groups."""
     flush_interval: int = 500
-    """How often derived state is written where no entry takes it along."""
+    """How often derived state is flushed when it is not written along with entries."""
     held_bytes_max: int = 64 * 1024 * 1024
-    """What a log keeps below its first record for replicas that are behind; beyond it they need a snapshot."""
+    """How much a log keeps below its first record for lagging replicas. Beyond that they need a snapshot."""
     restored_ms: int = 0
-    """When the cluster was restored from a backup, by the wall clock; 0: it was not. See ``Extents.age_ms``."""
+    """Wall time at which the cluster was restored from a backup, or 0 if it never was. See ``Extents.age_ms``."""
 
     def raft_of(self, group: GroupId) -> RaftConfig:
-        """Every node waits for commits of the controller's group, so its followers are notified at once."""
+        """Return the Raft configuration of a group. Every node waits for commits of the controller's group, so its
+        followers are notified at once."""
         return replace(self.raft, commit_notify_delay=0) if group == CONTROLLER_GROUP else self.raft
 
 
 class ReplicaManager:
-    """See the module docstring. Methods that take ``now`` from the clock are called on one thread only."""
+    """Hosts all replicas of one node, as the module docstring describes. It must be used from a single thread."""
 
     def __init__(
         self,
@@ -131,12 +134,12 @@ class ReplicaManager:
         )
         self._watched: set[GroupId] = set()
         self._written_to: set[GroupId] = set()
-        """Groups that have had a round since ``unwritten`` found all their entries on the disk."""
+        """Groups that have had a round since ``unwritten`` last found all their entries on disk."""
         self._early = EarlyMessages()
         self.elections = ElectionLimiter(self._hosted, self.heartbeats, lambda: self.adaptive_timeout.with_leader(None))
         self.maintenance = LogMaintenance(self._hosted, self.heartbeats, clock.tick(), settings)
         self._pending = Round(0)
-        """What was to be written since the last round, in the order of its making: rows follow from the ones before."""
+        """Writes queued since the last round. They stay in order, because each row is derived from the one before."""
         self._rounds = 0
         rows = store.replicas()
         self._next_generation = next_generation(rows)
@@ -161,7 +164,7 @@ class ReplicaManager:
 
     @property
     def newest_term(self) -> Term:
-        """The highest that any replica on this disk is in, or was in when it was removed."""
+        """The highest term of any replica on this disk, including removed replicas."""
         return max([self.tombstones.newest_term, *(group.node.term for group in self._hosted.values())])
 
     @property
@@ -171,41 +174,44 @@ class ReplicaManager:
 
     @property
     def led(self) -> Mapping[GroupId, Replica]:
-        """What this node leads, in no order: for upkeep, which need not look at what it only follows."""
+        """The replicas that this node leads, in no particular order. Background tasks use it to skip followers."""
         return self._leading.led
 
     @property
     def coordinated(self) -> Mapping[GroupId, Replica]:
-        """What this node leads beside the partitions of users, of which there may be thousands."""
+        """The internal groups that this node leads. It excludes user partitions, of which there may be thousands."""
         return self._leading.coordinated
 
     @property
     def on_coordinating(self) -> list[Callable[[], None]]:
-        """Are called whenever ``coordinated`` has gained a group."""
+        """Callbacks that run whenever a group is added to ``coordinated``."""
         return self._leading.on_coordinating
 
     @property
     def leader_news(self) -> int:
-        """Another number whenever another leader, or in-sync set, of any group is known."""
+        """A counter that changes whenever a new leader or in-sync set of any group becomes known."""
         return self._leading.news
 
     def unwritten(self) -> list[Replica]:
-        """The replicas that are led here, and have entries that this node's disk has not."""
+        """Return the replicas that this node leads and that have entries which are not yet on its disk."""
         led = (group for group_id in sorted(self._written_to) if (group := self._leading.led.get(group_id)))
         behind = [group for group in led if group.node.persisted_index != group.node.last_index]
         self._written_to = {group.id for group in behind}
         return behind
 
     def leadership(self, group_id: GroupId) -> PartitionLeader | None:
-        """Of a group that this node leads."""
+        """Return the leader state of a group, or None if this node does not lead it."""
         return group.leadership if (group := self._hosted.get(group_id)) else None
 
     def create(
         self, group_id: GroupId, membership: Membership, eager: bool, is_new: bool = False,
         kind: TopicKind = TopicKind.RECORDS,
     ) -> Replica:  # fmt: skip
-        """A new replica with the group's first configuration. ``eager``: it is the one that should lead. ``is_new``:
-        this disk surely never had a replica of the group; otherwise, if it has lost rows, it may have."""
+        """Create a replica with the group's initial configuration.
+
+        ``eager`` marks the preferred leader. ``is_new`` means that this disk has certainly never held a replica of the
+        group. Otherwise it may have, if it has lost rows.
+        """
         assert group_id not in self._hosted, f"group {group_id} has a replica here already"
         lost = None if is_new else self._store.identity.lost
         row = fresh_row(group_id, self.new_generation(), membership, lost, self.tombstones.term(group_id), kind)
@@ -218,15 +224,15 @@ class ReplicaManager:
         return group
 
     def drop(self, group_id: GroupId, lives_on: bool = True) -> None:
-        """Remove a replica and its data. Where the group ``lives_on`` without this node, calls are still handed on to
-        its leader, and what the replica promised is kept."""
+        """Remove a replica and its data. If the group ``lives_on`` without this node, calls are still forwarded to its
+        leader, and a replica tombstone keeps the replica's term."""
         group = self._remove(group_id)
         if lives_on:
             self.tombstones.left(group_id, group.node.term)
         self.write([DropReplica(group_id, generation) for generation in group.generations], must_sync=True)
 
     def forget(self, deleted: Collection[GroupId]) -> None:
-        """Nothing will be asked of these groups any more: who leads them, and what replicas of them promised."""
+        """Forget the leaders and the replica tombstones of deleted groups."""
         self.tombstones.forget(deleted)
         for group_id in deleted:
             self.leaders.pop(group_id, None)
@@ -266,14 +272,14 @@ class ReplicaManager:
     # -- one pass --------------------------------------------------------------------------------------------------
 
     def touch(self, group_id: GroupId) -> None:
-        """Something of this group changed: look at it in the next round."""
+        """Schedule a group for the next round."""
         if group_id in self._hosted:
             self._touch(group_id)
 
     def write(
         self, ops: Iterable[WriteOp], written: Callable[[], None] | None = None, *, must_sync: bool = False
     ) -> None:
-        """Put `ops` into the next round. `written` is called when that is written, or (`must_sync`) durable."""
+        """Add `ops` to the next round. `written` is called once they are written or, with `must_sync`, durable."""
         pending = self._pending
         pending.ops.extend(ops)
         pending.must_sync = pending.must_sync or must_sync
@@ -282,11 +288,12 @@ class ReplicaManager:
         self._wake()
 
     def write_node(self, row: PutNode, durable: Callable[[], None]) -> None:
-        """Put a row of the node into the next round; ``durable`` is called once it is that."""
+        """Add a node row to the next round, and call ``durable`` once it is durable."""
         self.write([row], durable, must_sync=True)
 
     def round(self) -> tuple[Round | None, list[ReadOrder]]:
-        """Every group with work yields its orders. Frames leave at once; the rest is for the caller to execute."""
+        """Advance the groups that have work. Frames are sent at once; the caller executes the returned writes and
+        reads."""
         now = self._clock.tick()
         wall_ms = self.heartbeats.plausible_wall(now, self._clock.wall_ms())
         self._rounds += 1
@@ -315,7 +322,7 @@ class ReplicaManager:
         return (None if outbox.round.is_empty else outbox.round), outbox.reads
 
     def persisted(self, done: Round) -> None:
-        """`done` and every round before it are durable (or, where it need not be synced, written)."""
+        """Report that `done` and all earlier rounds are durable, or written if they need no sync."""
         for mark in done.marks:
             replica = self._hosted.get(mark.group)
             if replica is None or replica.generation != mark.generation:
@@ -326,7 +333,7 @@ class ReplicaManager:
         of = {mark.group: mark.generation for mark in done.marks}
         for node, message in done.after:
             replica = self._hosted.get(message.group)
-            # A replica that was dropped and created anew must not answer for the one before.
+            # A replica that was dropped and recreated must not send the responses of its predecessor.
             if replica is not None and replica.halted is None and replica.generation == of[message.group]:
                 outbox.send(node, message)
         for node, channel, frame in outbox.frames():
@@ -339,13 +346,13 @@ class ReplicaManager:
             written()
 
     def read_done(self, result: ReadResult) -> None:
-        """What ``round`` ordered from disk."""
+        """Deliver the result of a read that ``round`` requested."""
         if (group := self._hosted.get(result.order.group)) and group.generation == result.order.generation:
             group.read_done(result.order, result.entries)
             self._touch(result.order.group)
 
     def read_failed(self, order: ReadOrder, reason: str) -> bool:
-        """What ``round`` ordered cannot be read. True if the replica was halted, False if it had gone meanwhile."""
+        """Report that a read requested by ``round`` failed. Return True if the replica was halted as a result."""
         if (group := self._hosted.get(order.group)) is None or group.generation != order.generation:
             return False
         self._touch(order.group)
@@ -354,13 +361,13 @@ class ReplicaManager:
     # -- time ------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> Tick:
-        """When ``tick`` must be called next."""
+        """Return when ``tick`` must be called next."""
         return self._deadlines.nearest(min(self.adaptive_timeout.next_beat, self.maintenance.deadline()))
 
     def tick(self) -> None:
-        """Time has passed."""
+        """Run the timers, heartbeats and log maintenance that are due."""
         now = self._clock.tick()
-        is_beat = self.adaptive_timeout.beats(now)  # first: a node that was late must not take the others for silent
+        is_beat = self.adaptive_timeout.beats(now)  # first, so that a late node does not think its peers silent
         self._deadlines.tick(now)
         if is_beat:
             self._beat(now)
@@ -390,13 +397,13 @@ class ReplicaManager:
     # -- other nodes -----------------------------------------------------------------------------------------------
 
     def set_nodes(self, nodes: list[NodeId]) -> None:
-        """The nodes of the cluster, this one among them or not."""
+        """Set the nodes of the cluster. The list may or may not include this node."""
         peers = [node for node in nodes if node != self.me.node]
         if sorted(peers) == self.heartbeats.nodes:
             return
         self.heartbeats.set_peers(peers)
         for group in self._hosted.values():
-            self._leading.vouch(group)  # a new node does not know yet what is led here
+            self._leading.vouch(group)  # a new node does not know yet what this node leads
 
     def on_frame(self, peer: PeerInfo, frame: Frame) -> None:
         now = self._clock.tick()
@@ -414,7 +421,7 @@ class ReplicaManager:
                 self._step(group_id, Heartbeat(source, self.me, term, LogIndex(0)), now)
             if not self.heartbeats.defer_ack(peer, frame.heartbeat, ack):
                 self._transport.send(peer.node, Channel.RAFT, Frame(heartbeat_ack=ack))
-            if (sender.disk, sender.is_leaving) != before:  # how far to count on it
+            if (sender.disk, sender.is_leaving) != before:  # this affects whether its replicas are in sync
                 self._watched.update(self._leading.led)
                 self._touch(*self._leading.led)
                 for group_id in sorted(self._leading.led):
@@ -438,13 +445,13 @@ class ReplicaManager:
         if group is not None and accepts_message(self.heartbeats.disk, message):
             group.step(message, now)
             if group.leadership is None:
-                self._touch(group_id)  # a vote that was refused may also have brought its deadline forward
+                self._touch(group_id)  # even a rejected vote may have brought its deadline forward
             else:
                 self._progress(group)
 
     def _progress(self, replica: Replica) -> None:
-        """Have the next round look at the group if there is anything to do. Producers are answered without one. While
-        elections wait for a slot, each input has a round made: it may have ended another one."""
+        """Schedule the group for a round if it has work. Acknowledging producers needs no round. While elections wait
+        for a slot, every input causes a round, because it may have ended another election."""
         if replica.needs_round or self.elections.has_waiting:
             self._touch(replica.id)
         elif replica.leadership is not None:
@@ -453,7 +460,7 @@ class ReplicaManager:
                 self._wake()
 
     def on_peer_up(self, node: NodeId, channel: Channel) -> None:
-        """A stream to `node` is new: frames before it may be lost, and it may know nothing of what we lead."""
+        """Handle a new stream to `node`. Earlier frames may be lost, and it may not know what this node leads."""
         self.heartbeats.reached(node)
         if channel is Channel.RAFT:
             self.adaptive_timeout.connected(node)
@@ -462,7 +469,7 @@ class ReplicaManager:
             self._transport.send(node, Channel.RAFT, mine)
 
     def _forget(self, node: NodeId, now: Tick, is_new_process: bool) -> None:
-        """What was sent to `node` may not have arrived: every replica there is probed anew."""
+        """Probe every replica on `node` again, because what was sent to it may not have arrived."""
         self._early.clear()
         for group_id, group in self._hosted.items():
             members = [member for member in group.node.membership.all if member.node == node]
@@ -472,7 +479,7 @@ class ReplicaManager:
                 self._touch(group_id)
 
     def on_peer_lost(self, node: NodeId, boot: BootCount) -> None:
-        """Proof that the process is gone: its followers need not wait for a timeout."""
+        """Handle proof that a peer process is dead, so that its followers need not wait for an election timeout."""
         now = self._clock.tick()
         if not self.heartbeats.lost(node, boot, now):
             return
@@ -489,7 +496,8 @@ class ReplicaManager:
     # -- leadership ------------------------------------------------------------------------------------------------
 
     def leadership_changed(self, replica: Replica) -> None:
-        """Its role, term or leader is another, or it has halted. Called before anything of the change leaves."""
+        """Handle a replica's change of role, term or leader, or its halt. This runs before any resulting message is
+        sent."""
         self.elections.entered(replica)
         if self._hosted.get(replica.id) is replica:
             if self._leading.changed(replica):
@@ -498,7 +506,7 @@ class ReplicaManager:
             self.events.group_progressed(replica)
 
     def progressed(self, replica: Replica) -> None:
-        """Something was persisted, committed, applied or acknowledged."""
+        """Handle entries of `replica` that were persisted, committed, applied or acknowledged."""
         if self._hosted.get(replica.id) is not replica:
             return
         if replica.leadership is not None:
@@ -510,15 +518,15 @@ class ReplicaManager:
         self.events.group_progressed(replica)
 
     def campaign_allowed(self, replica: Replica) -> bool:
-        """Whether it may ask for votes now. If not, ``elections`` says when."""
+        """Return whether `replica` may request votes now. If not, ``elections`` decides when."""
         return self.elections.campaign_allowed(replica, self._clock.tick())
 
     def takes_records(self, node: NodeId) -> bool:
-        """Whether there is room for them on the disk of `node`, as far as is known."""
+        """Return whether the disk of `node` has space for records, as far as is known."""
         return self.heartbeats.peer(node).disk is not DiskLevel.FULL
 
     def _refresh(self, replica: Replica, now: Tick) -> None:
-        """The in-sync set of a group that is led here may be another."""
+        """Recheck the in-sync set of a group that this node leads."""
         self._leading.tick(replica, now)
         if self._leading.has_notices:
             self._wake()

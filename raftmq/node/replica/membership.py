@@ -1,7 +1,7 @@
-"""A group's configuration: read from its leader, and changed there.
+"""Reads and changes a Raft group's configuration on its leader.
 
-Who wants a change has looked first, and says what at: the change is refused where the configuration is another one by
-then. Looking begins with a read barrier (``LocalPartitions.barrier``), so that a deposed leader answers nothing.
+A change names the configuration that it is based on, and is rejected if the configuration has changed since. A read
+begins with a read barrier (``LocalPartitions.barrier``), so that a deposed leader cannot respond.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ from raftmq.errors import NoLeader, NotLeader, NotReady, PreconditionFailed
 from raftmq.node.replica.manager import ReplicaManager
 
 SILENT_AFTER_MS = 2_000
-"""A node that was silent for so long is named as missing when a group has no leader."""
+"""When a group has no leader, the error names the nodes that have been silent for this long."""
 
 
 def missing(voters: Iterable[NodeId], is_down: Callable[[NodeId], bool]) -> list[NodeId]:
-    """Nodes that are away, and without which no leader can be elected; empty: there is a majority."""
+    """Return the nodes that are down if they prevent an election, or an empty list if a majority is up."""
     nodes = sorted(set(voters))
     down = [node for node in nodes if is_down(node)]
     return down if 2 * (len(nodes) - len(down)) <= len(nodes) and down else []
 
 
 def no_leader(what: str, voters: Iterable[NodeId], silence_ms: Callable[[NodeId], int]) -> NoLeader:
-    """The error for callers of a group without a leader. `what`: its partition, or the controller."""
+    """Return the error for a group without a leader. `what` names its partition or the controller."""
     nodes = sorted(set(voters))
     down = missing(nodes, lambda node: silence_ms(node) >= SILENT_AFTER_MS)
     if not down:
@@ -44,21 +44,22 @@ def listed(nodes: Sequence[NodeId]) -> str:
 
 @frozen
 class Configuration:
-    """What a leader knows of its group's members."""
+    """A group's configuration and the progress of its members, as the leader knows them."""
 
     membership: Membership
     index: LogIndex
-    """Of the entry that holds it; 0: the group began with it."""
+    """Index of the entry that holds the configuration, or 0 for the initial one."""
     is_settled: bool
-    """It is committed, as is an entry of the leader's own term: another may follow."""
+    """Whether the configuration and an entry of the leader's own term are committed, so that another change may
+    follow."""
     caught_up: tuple[ReplicaId, ...]
-    """Members, learners among them, that hold what the log ended with a moment ago, on disks that can be believed."""
+    """The voters and learners that hold the log's recent end, and whose disks are not suspect."""
     match_index: dict[ReplicaId, LogIndex]
     last_index: LogIndex
 
 
 def configuration(replicas: ReplicaManager, group_id: GroupId, now: Tick) -> Configuration:
-    """Raises NotLeader."""
+    """Return the configuration of a group that this node leads. Raises NotLeader."""
     group = replicas.group(group_id)
     leadership = replicas.leadership(group_id)
     if group is None or leadership is None or not group.is_leader or not leadership.current:
@@ -85,9 +86,10 @@ def configuration(replicas: ReplicaManager, group_id: GroupId, now: Tick) -> Con
 def propose_membership(
     replicas: ReplicaManager, group_id: GroupId, expected: LogIndex, target: Membership, now: Tick
 ) -> None:
-    """Propose `target`; it is there when ``configuration`` says so.
+    """Propose `target` as the new configuration. Poll ``configuration`` to see when it takes effect.
 
-    Raises NotLeader, PreconditionFailed (the configuration is not the one at `expected`), NotReady (not now).
+    Raises NotLeader, PreconditionFailed if the current configuration is not the one at `expected`, or NotReady if no
+    change is possible now.
     """
     group = replicas.group(group_id)
     if group is None or group.node.role is not Role.LEADER or group.halted is not None:
@@ -95,7 +97,7 @@ def propose_membership(
     index = group.node.status().membership_index
     if index != expected:
         raise PreconditionFailed(f"the configuration is that of entry {index}, not {expected}", field="expected_index")
-    group.node.set_clock(now)  # from when on newcomers are waited for
+    group.node.set_clock(now)  # the wait for new members starts now
     try:
         group.node.change_membership(target)
     except raft.NotLeader as error:

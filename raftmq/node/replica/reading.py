@@ -1,4 +1,4 @@
-"""Reading partitions of which this node has a replica, for callers that await."""
+"""Async reads from the partitions that have a replica on this node."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ T = TypeVar("T")
 
 
 def complete_future(future: asyncio.Future[T], answer: T | RaftmqError) -> None:
-    """End `future` with an answer, or an error; the one who waited may have gone."""
+    """Complete `future` with a result or an error, unless it is already done or cancelled."""
     if future.done():
         return
     if isinstance(answer, RaftmqError):
@@ -44,7 +44,7 @@ def complete_future(future: asyncio.Future[T], answer: T | RaftmqError) -> None:
 
 
 def led(replicas: ReplicaManager, group_id: GroupId) -> Replica:
-    """The replica here that leads the group. Raises NotLeader."""
+    """Return the local replica if it leads the group. Raises NotLeader otherwise."""
     group = replicas.group(group_id)
     if group is None or not group.is_leader:
         raise NotLeader("this node does not lead the partition")
@@ -52,8 +52,7 @@ def led(replicas: ReplicaManager, group_id: GroupId) -> Replica:
 
 
 async def until_serving(replicas: ReplicaManager, clock: Clock, group_id: GroupId, deadline: Tick) -> Replica:
-    """``led``, as soon as it serves: a leader that has only just been elected does not yet, and is waited for. Raises
-    NoLeader where it does not until `deadline`."""
+    """Like ``led``, but wait until a newly elected leader is serving. Raises NoLeader if it is not by `deadline`."""
     while not (group := led(replicas, group_id)).can_serve():
         serving: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         replicas.barriers.when_serving(group, partial(complete_future, serving))
@@ -66,56 +65,58 @@ async def until_serving(replicas: ReplicaManager, clock: Clock, group_id: GroupI
 
 
 class Visibility(IntEnum):
-    """What a reader sees of transactions."""
+    """The isolation level of a read, which determines what the reader sees of transactions."""
 
     COMMITTED = 0
-    """Nothing that is open or was aborted, and no markers."""
+    """No open or aborted transactions, and no markers."""
     DECIDED = 1
-    """Every batch before the first open transaction, with a list of the aborted ones: for who leaves them out."""
+    """Every batch before the first open transaction, with a list of aborted transactions for the reader to filter."""
     ALL = 2
-    """Every batch that is in the log for good."""
+    """Every batch that Raft has committed."""
 
 
 @frozen
 class OffsetBounds:
-    """What a partition's leader knows of it: ``high_watermark`` is the first offset that is not committed by Raft."""
+    """The offsets of a partition as its leader knows them. ``high_watermark`` is the first offset that Raft has not
+    committed."""
 
     log_start_offset: Offset
     high_watermark: Offset
     term: Term
     group_start_offset: Offset
-    """Where a new consumer group begins: behind what is about to be removed (``ConsumedPositions``)."""
+    """Where a new consumer group starts: after the records that are about to be removed (``ConsumedPositions``)."""
     last_stable_offset: Offset
     """Where the first open transaction begins, or the high watermark: consumers get this far."""
 
     def rejection(self, text: str, field: str) -> OffsetOutOfRange:
-        """The error for an offset outside of them, which names both."""
+        """Return the error for an offset outside the bounds, with both bounds in its metadata."""
         bounds = {"log_start_offset": str(self.log_start_offset), "high_watermark": str(self.high_watermark)}
         return OffsetOutOfRange(text, field=field, metadata=bounds)
 
 
 @frozen
 class Fetched:
-    """Batches read, with the bounds as of then."""
+    """The result of a fetch: batches, and the partition's bounds at that time."""
 
     batches: list[BatchRow]
     bounds: OffsetBounds
     next_offset: Offset
-    """Where to go on: behind what was left out, too."""
+    """The offset to fetch next, which is also past any filtered batches."""
     aborted: Sequence[Aborted] = ()
-    """The aborted transactions that may have records in `batches`, unless these are left out."""
+    """The aborted transactions that may have records in `batches`, unless those were filtered out."""
 
 
 CONFIRM_MS = 1_000
-"""How long a leader asks for a quorum's word before it says that an offset does not exist."""
+"""How long a leader waits for a quorum to confirm it before reporting that an offset does not exist."""
 BEHIND_MS = 1_000
-"""How long a replica that follows waits at least to hear of what its reader knows already."""
+"""The minimum time that a follower waits to catch up with an offset that its reader has already seen."""
 
 
 class PartitionReader:
-    """Every method runs on the event loop. Errors are ``RaftmqError`` with their outcome.
+    """Fetches records and offsets from local replicas.
 
-    NotLeader is raised where this node does not lead the group: the caller routes.
+    Every method runs on the event loop, and errors are ``RaftmqError`` with their outcome. NotLeader is raised if this
+    node does not lead the group; routing is the caller's job.
     """
 
     def __init__(self, replicas: ReplicaManager, reader: LogReader, clock: Clock) -> None:
@@ -124,7 +125,7 @@ class PartitionReader:
         self._reader = reader
         self._clock = clock
         self._waits: dict[asyncio.Timeout, GroupId] = {}
-        """Of calls that wait for records."""
+        """The timeouts of the calls that are waiting for records."""
 
     def _led(self, group_id: GroupId) -> Replica:
         return led(self.replicas, group_id)
@@ -141,8 +142,8 @@ class PartitionReader:
         sight: Visibility = Visibility.COMMITTED,
         is_traffic: bool = True,
     ) -> Fetched:
-        """Batches from `offset` on, at least one if it is visible within `max_wait_ms`; else none. `is_traffic`: they
-        are for a client, and count as records out; not so what the node only looks at."""
+        """Return batches from `offset` on: at least one if any becomes visible within `max_wait_ms`, and otherwise
+        none. With `is_traffic` they count as records sent to clients, which the node's own reads do not."""
         deadline = Tick(self._clock.tick() + max_wait_ms)
         await until_serving(self.replicas, self._clock, group_id, Tick(max(deadline, self._clock.tick() + 1000)))
         fetched = await self._gather(self._led, group_id, offset, max_bytes, min_bytes, deadline, sight)
@@ -160,10 +161,10 @@ class PartitionReader:
         min_offset: Offset,
         sight: Visibility = Visibility.COMMITTED,
     ) -> Fetched:
-        """As ``fetch``, from the replica on this node, which follows: what *it* knows to be committed.
+        """Like ``fetch``, but from the local follower, which returns what *it* knows to be committed.
 
-        Raises NotLeader where the replica is not in sync, and NotReady where `offset` and `min_offset` do not come
-        within its high watermark in time.
+        Raises NotLeader if the replica is not in sync, and NotReady if its high watermark does not reach `offset` and
+        `min_offset` in time.
         """
         deadline = Tick(self._clock.tick() + max_wait_ms)
         replica, least = self._followed(group_id), max(offset, min_offset)
@@ -176,7 +177,7 @@ class PartitionReader:
         return fetched
 
     def follows(self, group_id: GroupId) -> bool:
-        """This node holds a replica that follows a leader, and is in sync by that leader's last notice."""
+        """Return whether the local replica follows a leader, and is in sync according to that leader's last notice."""
         replica = self.replicas.group(group_id)
         notice = self.replicas.leaders.get(group_id)
         return (
@@ -204,17 +205,18 @@ class PartitionReader:
         deadline: Tick,
         sight: Visibility,
     ) -> Fetched:
-        """Read until there is enough, there is no room for what comes next, or `deadline` has passed. ``hold`` raises
-        where this replica must not answer.
+        """Read until there is enough data, the next batch does not fit, or `deadline` has passed. ``hold`` raises if
+        this replica must not serve the read.
 
-        What is left out does not count: the reader gets what comes behind it, or nothing if that is all there is."""
+        Filtered batches do not count. The reader gets what follows them, or nothing if nothing does.
+        """
         group, batches, aborted = hold(group_id), list[BatchRow](), dict[Aborted, None]()
         while True:
             await self._readable(group, offset)
             found = await self._read(group, offset, max_bytes, hold, sight)  # one batch at least, whatever its size
             group = hold(group_id)
             if batches and found.batches and found.batches[0].base_offset < offset:
-                break  # half of it is compacted, and was told: who asks for the rest expects a whole batch
+                break  # its first part was returned compacted, and the reader expects the rest as a whole batch
             more = found.committed() if sight is Visibility.COMMITTED else found.batches
             max_bytes -= sum(len(batch.header) + len(batch.payload) for batch in more)
             if batches and max_bytes < 0:
@@ -236,10 +238,10 @@ class PartitionReader:
         return Fetched(batches, self._bounds(group), offset, by_beginning)
 
     async def _readable(self, replica: Replica, offset: Offset) -> None:
-        """Raises OffsetOutOfRange, with both bounds.
+        """Raise OffsetOutOfRange, with both bounds, if `offset` is outside the log.
 
-        Only a leader whom a quorum confirms may say that an offset does not exist: one that was deposed without
-        knowing it would end its readers, who have read further elsewhere.
+        Only a leader confirmed by a quorum may report that an offset does not exist. One that was deposed without
+        knowing it would otherwise stop readers that have read further elsewhere.
         """
         if offset > replica.machine.next_offset:
             await self.barrier(replica.id, CONFIRM_MS)
@@ -249,7 +251,7 @@ class PartitionReader:
             raise bounds.rejection(text, "offset")
 
     async def reached(self, group_id: GroupId, offset: Offset, wait_ms: int) -> None:
-        """Return when the high watermark is at `offset` or above. Raises NotReady where it is not within `wait_ms`."""
+        """Wait until the high watermark reaches `offset`. Raises NotReady if it does not within `wait_ms`."""
         replica = await until_serving(self.replicas, self._clock, group_id, Tick(self._clock.tick() + wait_ms))
         if offset > replica.machine.next_offset and not await self._visible(
             replica, Offset(offset - 1), wait_ms, stable=False
@@ -260,7 +262,7 @@ class PartitionReader:
         self, replica: Replica, offset: Offset, max_bytes: int, hold: Callable[[GroupId], Replica], sight: Visibility
     ) -> _Part:
         end = _end(replica, sight)
-        # Taken before the log is read: what moves into the base meanwhile is forgotten.
+        # Take this before reading the log: aborted transactions that move into the segment meanwhile are forgotten.
         known = replica.machine.transactions if isinstance(replica.machine, PartitionMachine) else Transactions()
         began, aborted = known.began, known.aborted
         if offset >= end:
@@ -270,7 +272,7 @@ class PartitionReader:
             if held is not None:
                 return _Part.of([BatchRow.of(entry) for entry in held], offset, began, aborted)
         generation = replica.generation
-        for is_last in (False, True):  # what is damaged stays damaged; a bit that was flipped on its way does not
+        for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
             try:
                 if not replica.is_compacted:
                     batches = await self._reader.read_batches(generation, offset, end, max_bytes)
@@ -312,8 +314,8 @@ class PartitionReader:
         return True
 
     def end_waits(self, group_ids: Collection[GroupId]) -> None:
-        """Let fetches that wait in these partitions return. To be called when their topic has got more partitions:
-        readers learn that from an answer."""
+        """End the fetches that are waiting in these partitions. Call this when their topic has gained partitions, which
+        readers learn from a response."""
         for wait, group_id in self._waits.items() if group_ids else ():
             if group_id in group_ids and not wait.expired():
                 wait.reschedule(asyncio.get_running_loop().time())
@@ -325,20 +327,22 @@ class PartitionReader:
         return OffsetBounds(start, machine.next_offset, term, begin, machine.last_stable_offset)
 
     async def bounds(self, group_id: GroupId, timeout_ms: int) -> OffsetBounds:
-        """Linearizable: covers everything that was acknowledged before the call."""
+        """Return the partition's bounds. The read is linearizable: it covers everything acknowledged before the
+        call."""
         await self.barrier(group_id, timeout_ms)
         return self._bounds(self._led(group_id))
 
     async def offset_at(self, group_id: GroupId, wall_ms: int) -> Offset:
-        """First visible offset that was appended at `wall_ms` or later; the high watermark where there is none yet.
+        """Return the first visible offset appended at `wall_ms` or later, or the high watermark if there is none.
 
-        As of now on this leader: ask for ``bounds`` first where it must cover what was acknowledged before.
+        This reads the leader's local state. Call ``bounds`` first if the result must cover all earlier
+        acknowledgements.
         """
         group = self._led(group_id)
         oldest = group.tail.first_offset
         found = group.tail.offset_at(wall_ms)
         if found is None:
-            # What the tail does not hold is on disk; what is on neither has not been appended.
+            # Entries that are not in the cache are on disk. Those in neither have not been appended.
             work = partial(first_since, generation=group.generation, wall_ms=wall_ms)
             found = await self._reader.read(work, group.generation, "the index of times")
             found = oldest if found is None else found
@@ -377,18 +381,18 @@ def _end(replica: Replica, sight: Visibility) -> Offset:
 
 @frozen
 class _Part:
-    """What one read has brought, and what was known of transactions before it."""
+    """The batches of one read, and the transaction state from just before it."""
 
     batches: list[BatchRow]
     next_offset: Offset
     began: Offset | None = None
-    """As ``Transactions.began``."""
+    """See ``Transactions.began``."""
     known: Sequence[Aborted] = ()
-    """As ``Transactions.aborted``."""
+    """See ``Transactions.aborted``."""
 
     @classmethod
     def of(cls, batches: list[BatchRow], offset: Offset, began: Offset | None, known: Sequence[Aborted]) -> _Part:
-        """`offset`: where it was to begin."""
+        """Build the result of a read that started at `offset`."""
         return cls(batches, batches[-1].next_offset if batches else offset, began, known)
 
     def aborted(self) -> Sequence[Aborted]:
@@ -398,7 +402,7 @@ class _Part:
         return aborted_in(self.known, self.batches[0].base_offset, self.next_offset)
 
     def committed(self) -> list[BatchRow]:
-        """Its batches without markers, and without those of transactions that were aborted."""
+        """Return the batches without markers and without aborted transactions."""
         if not self.batches or self.began is None or self.next_offset <= self.began:
             return self.batches
         aborted = self.aborted()

@@ -1,4 +1,4 @@
-"""From a row on disk to a running replica: the log's shape, its last entry, its state machine."""
+"""Replica recovery: opening a replica from disk, replica tombstones, rebuilding after damage, and loss of quorum."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ _Log = tuple[tuple[tuple[Term, LogIndex], ...], LogEntry | None, Extents, "Segme
 
 @frozen
 class ReplicaOpener:
-    """Makes replicas of their rows, with what all replicas of a node share at one moment."""
+    """Opens replicas from their stored rows."""
 
     owner: ReplicaManager
     store: Store
@@ -44,13 +44,13 @@ class ReplicaOpener:
     now: Tick
 
     def open(self, row: ReplicaRow) -> Replica:
-        """The replica of `row`, as it was when its process ended. Raises StorageError where the log is damaged."""
+        """Open the replica of `row` as it was when its process ended. Raises StorageError if the log is damaged."""
         machine = _machine(row, self.store)
         log = _scan(row, self.store, machine.applied_index)
         return self._assemble(row, machine, log)
 
     def open_or_replace(self, row: ReplicaRow) -> Replica:
-        """As ``open``; for a damaged replica the one that takes its place, or a halted stand-in."""
+        """Like ``open``, but return a rebuilt replica or a halted placeholder if the stored one is damaged."""
         try:
             return self.open(row)
         except StorageError as error:
@@ -63,7 +63,7 @@ class ReplicaOpener:
         return group
 
     def create(self, row: ReplicaRow) -> Replica:
-        """The replica of a `row` whose generation has never been on this disk: nothing is read."""
+        """Create the replica for a `row` whose generation is new on this disk, without reading anything."""
         return self._assemble(row, machine_of(row.group, row.kind), ((), None, Extents(), None))
 
     def _assemble(self, row: ReplicaRow, machine: AnyMachine, log: _Log) -> Replica:
@@ -112,8 +112,8 @@ def _machine(row: ReplicaRow, store: Store) -> AnyMachine:
 
 
 def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:
-    """Term runs, the last entry's header and extents up to `applied`, read once over all headers, and the base; the
-    chain is checked on the way."""
+    """Scan all entry headers once and verify the hash chain. Return the term runs, the last header, the extents up to
+    `applied`, and the compacted segment."""
     extents = Extents()
     runs: list[tuple[Term, LogIndex]] = []
     last: LogEntry | None = None
@@ -139,22 +139,22 @@ KEY = "departed"
 
 
 class ReplicaTombstones:
-    """What replicas that were removed from this disk had promised, for as long as their groups live on.
+    """Remembers the terms of replicas that were removed from this disk, for as long as their groups exist.
 
-    Members are named by node and disk, so a replica that returns is to everybody the one that was here before. But it
-    begins with nothing. A member that missed the change of configuration still counts it as a voter: it might win an
-    election with the vote of an empty log, or a deposed leader might commit with the help of one that forgot the newer
-    term. So the term is kept when the data goes, and a replica that returns begins in that term, suspect: without a
-    vote until a leader has brought it up to date.
+    Members are identified by node and disk, so to its peers a replica that returns is the one that was here before. But
+    it starts empty. A member that missed the configuration change still counts it as a voter: that member might win an
+    election with the vote of an empty log, or a deposed leader might commit with the help of a replica that forgot the
+    newer term. So the term is kept when the data is removed. A returning replica starts in that term as *suspect*, and
+    has no vote until a leader has brought it up to date.
 
-    Its term need not be raised, unlike that of a disk that lost its tail. All that the one before acknowledged, it
-    acknowledged in this term or in earlier ones, so that a leader of this term or a later one that has committed in its
-    own holds all of it that was committed. And any other replica that asks for a vote in this very term has no entry of
-    it, and is refused by a log that has.
+    Unlike the term of a disk that lost its tail, this term need not be raised. The previous replica acknowledged
+    entries only in this term or earlier ones, so a leader of this or a later term that has committed an entry of its
+    own holds all of them that were committed. And any other replica that requests a vote in this same term has no entry
+    of that term, and is rejected by a log that has one.
     """
 
     def __init__(self, store: Store, owner: ReplicaManager) -> None:
-        """Raises StorageError."""
+        """Load the tombstones. Raises StorageError if their row cannot be read."""
         self._owner = owner
         self._terms: dict[GroupId, Term] = {}
         row = store.node_value(KEY)
@@ -167,12 +167,12 @@ class ReplicaTombstones:
         self._terms = {GroupId(each.group): Term(each.term) for each in message.replicas}
 
     def term(self, group: GroupId) -> Term | None:
-        """The highest term of the replica that was here. None: none was."""
+        """Return the last term of the group's removed replica, or None if there was none."""
         return self._terms.get(group)
 
     @property
     def newest_term(self) -> Term:
-        """The highest that any of them was in."""
+        """The highest term of any removed replica."""
         return max(self._terms.values(), default=Term(0))
 
     @property
@@ -180,12 +180,12 @@ class ReplicaTombstones:
         return sorted(self._terms)
 
     def left(self, group: GroupId, term: Term) -> None:
-        """A replica is removed in this round."""
+        """Record a tombstone for a replica that is removed in this round."""
         self._terms[group] = max(term, self._terms.get(group, Term(0)))
         self._put()
 
     def forget(self, groups: Iterable[GroupId]) -> None:
-        """These groups are no more."""
+        """Drop the tombstones of deleted groups."""
         if [group for group in groups if self._terms.pop(group, None) is not None]:
             self._put()
 
@@ -197,31 +197,31 @@ class ReplicaTombstones:
 
 
 class ReplicaRebuilder:
-    """A replica whose disk cannot be read any more starts over: empty, suspect, beside what is left of it.
+    """Replaces a damaged replica with an empty, suspect one, and keeps the damaged data until it has caught up.
 
         damaged generation   |== what can still be read ==|x|====|   kept ............................ dropped
         new generation                                               | appends, or a snapshot | whole: suspect no more
 
-    Single entries could be fetched again and put back. But what made one row unreadable seldom stops at one, the rows
-    of four families would have to be made again for each, and a replica that has lost what it acknowledged must not
-    vote meanwhile. All of that is what a suspect replica does already, and a snapshot checks everything that it brings.
-    So the whole replica is fetched; it costs a copy of one partition, and there is one way to come back, not two.
+    Single entries could be fetched again and put back. But whatever damaged one row seldom stops there, the rows of
+    four column families would have to be recreated for each entry, and a replica that has lost acknowledged entries
+    must not vote meanwhile. A suspect replica already handles all of that, and a snapshot verifies everything that it
+    brings. So the whole replica is fetched. That costs a copy of one partition, and leaves one recovery path instead of
+    two.
 
-    Two reads must fail: one may have met a bit that was flipped on its way, and a majority of replicas that start over
-    for nothing would be a partition without a leader.
+    A read must fail twice. A single failure may be a transient bit flip, and a majority of replicas rebuilding
+    needlessly would leave the partition without a leader.
 
-    What is left stays on the disk until the new generation holds all that was committed: if the same damage were found
-    everywhere (a bug, not a disk), nothing would be gone. Only where the others are a majority without it may a replica
-    start over, or no leader could clear it of suspicion: a partition of one or two replicas is left as it is. And only
-    once in a process: a disk that damages it again will not stop there.
+    The damaged data stays on disk until the new generation holds everything that was committed, so nothing is lost if
+    the same damage appears everywhere (a bug, not a disk). A replica is rebuilt only if the others form a majority
+    without it, because otherwise no leader could clear its suspect state; a partition with one or two replicas is left
+    as it is. It is rebuilt only once per process, because a disk that damages it again will not stop there.
 
-    One thing is not mended so: the replica's own row (term, vote, configurations, generation). A replica that starts
-    over keeps its term and never votes twice in it because the row says so, and knows from it whom it leaves alone and
-    where its old data lies. Of all this the row's key tells only the group. And rows are small, so that a block of the
-    file holds the rows of many groups: where one is damaged, the scan cannot even say which others there were, and a
-    replica that is taken for new may vote. So the store refuses to open, and says what to do: an empty disk is a new
-    store, whose votes do not count until an operator has admitted it. (``storage/opening.py``.)
-
+    The replica's own row (term, vote, configurations, generation) cannot be repaired this way. A rebuilt replica keeps
+    its term and never votes twice in it only because of that row, which also tells it who the other members are and
+    where its old data lies. The row's key identifies only the group. Rows are also small, so one file block holds the
+    rows of many groups: if a block is damaged, the scan cannot even tell which other rows it held, and a replica that
+    is mistaken for a new one may vote. So the store refuses to open and tells the operator what to do
+    (``storage/opening.py``). An empty disk is a new store, whose votes do not count until an operator has admitted it.
     """
 
     def __init__(self, owner: ReplicaManager) -> None:
@@ -229,18 +229,19 @@ class ReplicaRebuilder:
         self._started_over: set[GroupId] = set()
 
     def found(self, replica: Replica, reason: str) -> None:
-        """A reader met what cannot be read. A replica that cannot start over goes on: the rest of it may be whole."""
+        """Handle damage that a reader found. A replica that cannot be rebuilt keeps running, as the rest may be
+        intact."""
         if self._may(replica.row):
             replica.halt(reason, is_damaged=True)
             self._owner.touch(replica.id)
 
     def look(self, replica: Replica) -> ReplicaRow | None:
-        """Of a group that halted as damaged: the row of the replica that takes its place. None: it stays halted."""
+        """Return the row of the replacement for a replica that halted as damaged, or None if it stays halted."""
         replica.damage_noted()
         return self.start_over(replica.row, replica.halted or "")
 
     def start_over(self, row: ReplicaRow, reason: str) -> ReplicaRow | None:
-        """The row of a replica that takes the place of the damaged one. None where none may."""
+        """Return the row of the replica that replaces a damaged one, or None if it may not be rebuilt."""
         if not self._may(row):
             return None
         self._started_over.add(row.group)
@@ -255,7 +256,7 @@ class ReplicaRebuilder:
 
 @frozen
 class SurvivingReplica:
-    """What one replica that is left holds, and knows, of its group."""
+    """The state of one surviving replica, as reported during recovery from a lost quorum."""
 
     replica: ReplicaId
     group: GroupId
@@ -265,29 +266,29 @@ class SurvivingReplica:
     membership: Membership
     leads: bool = False
     votes: bool = True
-    """It may vote: its disk can be believed, and it takes part at all."""
+    """Whether it may vote: it is neither suspect nor halted."""
     reads: bool = True
-    """Its log can be read."""
+    """Whether its log can be read."""
     high_watermark: Offset = Offset(0)
-    """Records before it are known here to be committed."""
+    """This replica knows that the records before this offset are committed."""
     end_offset: Offset = Offset(0)
     wall_ms: int = 0
-    """When its last entry was appended; 0: it has none, or a leader is known."""
+    """When its last entry was appended, or 0 if it has none or a leader is known."""
 
 
 class RecoveryParticipant:
-    """This node's part in a recovery without a majority: it reports what its replicas hold, and carries out the steps.
+    """Carries out this node's steps in the recovery of groups that have lost their quorum.
 
-    The steps, and why they are safe, are in ``raft/forcing.py``. Who decides is ``controller/recovery.py``.
-
-    One per node. Raises PreconditionFailed where a replica is not in the state that a step expects.
+    ``raft/forcing.py`` describes the steps and why they are safe, and ``controller/recovery.py`` makes the decisions.
+    There is one instance per node. Its methods raise PreconditionFailed if a replica is not in the state that a step
+    expects.
     """
 
     def __init__(self, owner: ReplicaManager) -> None:
         self._owner = owner
 
     def stand_back(self, terms: Mapping[GroupId, Term], now: Tick, durable: Callable[[], None]) -> None:
-        """Step 1 in these groups. `durable` is called when all of them have done so on disk."""
+        """Run step 1 in these groups. `durable` is called once all of them have persisted it."""
         for group_id, term in sorted(terms.items()):
             self._do(group_id, lambda group, term=term: group.node.stand_back(term, now))  # type: ignore[misc]
         self._owner.write([], durable, must_sync=True)
@@ -295,7 +296,7 @@ class RecoveryParticipant:
     def lead_alone(
         self, groups: Mapping[GroupId, tuple[Term, frozenset[ReplicaId]]], now: Tick, durable: Callable[[], None]
     ) -> None:
-        """Step 2 in these groups: in which term, and who learns."""
+        """Run step 2 in these groups, each with the given term and learners."""
         for group_id, (term, learners) in sorted(groups.items()):
             self._do(
                 group_id,
@@ -317,7 +318,7 @@ class RecoveryParticipant:
 
 
 def held(replica: Replica) -> SurvivingReplica:
-    """What there is of `replica` here."""
+    """Return the state of `replica` for a recovery survey."""
     node = replica.node
     last_term = node.term_at(node.last_index)
     return SurvivingReplica(

@@ -1,13 +1,14 @@
-"""The pump of one group: the consensus core, its log, its state machine, and the producers that wait.
+"""One replica: it connects a group's Raft core to its log, its state machine and its waiting producers.
 
-Synchronous from end to end. Inputs (messages, proposals, ticks, "durable now", "read from disk now") change state;
-``advance`` then turns whatever the core wants done into orders. The simulator runs exactly this code.
+This loop is called the *pump*, and is fully synchronous. Inputs (messages, proposals, ticks, completed syncs and reads)
+change its state, and ``advance`` then turns the core's output into writes, messages and reads. The simulator runs
+exactly this code.
 
     step / propose / tick / persisted / read_done  ──>  advance(outbox)  ──>  Round (disk), frames (peers), reads
 
-Failure inside a group (a poison entry, a broken chain, rows that cannot be read) *halts* the group: it says why,
-sends nothing more, and votes no more; the node and its other groups go on. A failed write is not handled here: the
-node stops.
+A failure inside a group (a poison entry, a broken hash chain, unreadable rows) *halts* the replica: it reports the
+reason, and neither sends nor votes again. The node and its other replicas keep running. A failed write is not handled
+here, because it stops the whole node.
 """
 
 from __future__ import annotations
@@ -59,8 +60,9 @@ if TYPE_CHECKING:
     from raftmq.node.replica.snapshots.install import IncomingSnapshot
 
 ROWS_EVERY_MS = 50
-"""Derived state goes along with entries at most so often. It can be replayed from them, and most of its rows would be
-written anew with each: a producer's, and those of messages that are leased and acknowledged a moment later."""
+"""Minimum interval between writes of derived state along with entries. The state can be replayed from the entries, and
+most of its rows would be rewritten with each: those of producers, and those of messages that are leased and
+acknowledged a moment later."""
 
 
 class Replica:
@@ -84,9 +86,9 @@ class Replica:
         self.machine = machine
         self.row = row
         self.leadership: PartitionLeader | None = None
-        """While this replica leads its group."""
+        """The leader state while this replica leads its group, and otherwise None."""
         self.flushed = machine.applied_index
-        """How far derived state was written when nothing else was."""
+        """The applied index at the last periodic flush of derived state."""
         self.halted: str | None = None
         self.is_damaged = False
         self._failed_read = LogIndex(0)
@@ -110,7 +112,7 @@ class Replica:
     # -- inputs ----------------------------------------------------------------------------------------------------
 
     def step(self, message: Message, now: Tick) -> None:
-        """A message from another replica of this group."""
+        """Process a message from another replica of this group."""
         if self.is_out_of_service:
             return
         try:
@@ -120,8 +122,8 @@ class Replica:
             self.halt(f"the other replicas have another history: {conflict}", is_damaged=True)
 
     def tick(self, now: Tick) -> bool:
-        """Time has passed. Returns whether a round is to look at the group: most often nothing came of it. What else a
-        round does for a group follows from an input, which asks for a round itself."""
+        """Run the replica's timers, and return whether it needs a round, which it mostly does not. All other work
+        follows from an input, which requests a round itself."""
         if not self.is_out_of_service:
             self.node.tick(now)
         leadership = self.leadership
@@ -131,32 +133,34 @@ class Replica:
         return self.node.has_ready() or not is_settled
 
     def propose(self, kind: EntryKind, draft: Proposal) -> LogIndex:
-        """Append as leader. Raises the core's NotLeader or TooMuchUncommitted; nothing changed then."""
+        """Append an entry as the leader. Raises the core's NotLeader or TooMuchUncommitted without changing
+        anything."""
         index = self.node.propose(kind, draft, draft.size)
         self._drafted += draft.count
         return index
 
     def stamp(self, now: Tick, wall_ms: int) -> tuple[int, int]:
-        """(log tick, wall stamp) for a draft made now. Leader only; drafts must be proposed in the order stamped."""
+        """Return the log tick and wall stamp for a proposal made now. See ``LogEnd.stamp``."""
         return self._end.stamp(now, wall_ms)
 
     def propose_command(self, draft: Proposal, done: Callable[[object | RaftmqError], None]) -> LogIndex:
-        """Append a command; ``done`` gets what the state machine answered, or LeadershipLost."""
+        """Append a command. ``done`` receives the state machine's result, or LeadershipLost."""
         index = self.propose(EntryKind.COMMAND, draft)
         self.commands[index] = (self.node.term, done)
         return index
 
     def persisted(self, term: Term, index: LogIndex) -> None:
-        """A round of this group is durable."""
+        """Report that a round of this group is durable."""
         if self.halted is None:
             self.node.persisted(term, index)
 
     def read_done(self, order: ReadOrder, entries: tuple[LogEntry, ...]) -> None:
-        """What was ordered from disk is here."""
+        """Accept entries that were read from disk."""
         self._read_back.done(order, entries)
 
     def read_failed(self, order: ReadOrder, reason: str) -> bool:
-        """What was ordered from disk is not there: trimmed meanwhile, to be tried once more, or (True) damaged."""
+        """Handle a failed read. The entries may have been trimmed, or the read is retried once. Return True if it
+        failed twice, which halts the replica as damaged."""
         if not self._read_back.failed(order):
             return False
         if order.first < self.row.raft_start or order.first != self._failed_read:
@@ -169,24 +173,24 @@ class Replica:
 
     @property
     def is_out_of_service(self) -> bool:
-        """Halted, or between two generations: messages are as good as lost."""
+        """Whether the replica is halted or switching generations. It then ignores messages."""
         return self.halted is not None or self._is_switching
 
     @property
     def generations(self) -> list[Generation]:
-        """Everything on this disk that belongs to this replica."""
+        """All generations on this disk that belong to this replica."""
         known = {self.generation, self.row.generation, self.row.installing, self.row.damaged}
         return sorted(generation for generation in known if generation is not None)
 
     @property
     def is_compacted(self) -> bool:
-        """Whether records of its log have moved into a base, or may at any moment."""
+        """Whether records have moved into a compacted segment, or may do so at any moment."""
         has_target = isinstance(self.machine, PartitionMachine) and self.machine.compaction_target is not None
         return has_target or self.compaction_state.segment is not None
 
     @property
     def stored_bytes(self) -> int:
-        """What the log takes on this disk, and what is kept of entries that it has lost."""
+        """The size of the log and the compacted segment on this disk."""
         return self.extents.size + (0 if self.compaction_state.segment is None else self.compaction_state.segment.size)
 
     @property
@@ -194,7 +198,8 @@ class Replica:
         return self.halted is None and self.node.role is Role.LEADER
 
     def can_serve(self) -> bool:
-        """This replica leads, and its term's first entry is applied: it may answer reads and take records."""
+        """Return whether this replica leads and has applied its term's first entry, so that it may serve reads and
+        appends."""
         return self.halted is None and self.node.can_serve()
 
     @property
@@ -209,7 +214,7 @@ class Replica:
 
     @property
     def clock_jumps(self) -> int:
-        """How often the wall clock was too far off to be believed while this replica led."""
+        """How often the wall clock was too far off to be trusted while this replica led."""
         return self._end.clock_jumps
 
     @property
@@ -221,24 +226,25 @@ class Replica:
         return self.node.membership.voters_in_order
 
     def deadline(self) -> Tick | None:
-        """When time alone changes something here: in the core, or because a producer's deadline passes."""
+        """Return when the next timer expires, in the Raft core or for a waiting producer."""
         expiry = None if self.leadership is None else self.leadership.deadline()
         own = None if self.is_out_of_service else self.node.deadline()
         return min([at for at in (own, expiry) if at is not None], default=None)
 
     def idle_while_alive(self, since: Tick) -> list[ReplicaId]:
-        """See ``RaftNode.idle_while_alive``; empty also where a producer's deadline may pass."""
+        """Like ``RaftNode.idle_while_alive``, but also empty while a producer is waiting with a deadline."""
         waits = self.is_out_of_service or (self.leadership is not None and self.leadership.deadline() is not None)
         return [] if waits else self.node.idle_while_alive(since)
 
     @property
     def needs_round(self) -> bool:
-        """Whether there is anything to do for a round: what the core wants done, a trim that waited for the disk
-        (``_trim``), a base that did, or damage.
+        """Whether a round has work here: output of the Raft core, a trim (``_trim``) or compaction step that waited for
+        the disk, or damage.
 
-        If not, what the disk holds now has changed nothing else on a follower. On a leader it has, like an answer of a
-        follower, changed no more than the waits of producers and who is in sync: what either brings about in the core
-        is a commit, a message or a read, and each of them makes it ready. Its deadlines have only moved back."""
+        If not, a completed sync has changed nothing else on a follower. On a leader a sync, like a follower's response,
+        has then affected only the waiting producers and the in-sync set: its possible effects in the core are a commit,
+        a message or a read, and each of those makes the core ready. Its deadlines have only moved later.
+        """
         return (
             self.halted is not None
             or self.node.has_ready()
@@ -251,7 +257,7 @@ class Replica:
         return self.tail.get(index)
 
     def forget_member(self, member: ReplicaId, is_new_process: bool) -> None:
-        """Its process is another, or frames to it were lost: start over with what it has."""
+        """Reset the replication state for a member that has restarted or may have lost frames."""
         self._read_back.forget(member)
         self._replication.forget(member)
         self.node.member_restarted(member, is_new_process)
@@ -259,7 +265,7 @@ class Replica:
     # -- the pump --------------------------------------------------------------------------------------------------
 
     def advance(self, now: Tick, wall_ms: int, outbox: RoundOutput) -> None:
-        """Turn everything that there is to do into orders."""
+        """Turn all pending work into writes, messages and reads in `outbox`."""
         if self.leadership is not None:
             self.leadership.flush_due(now, wall_ms)
         if self._is_switching:
@@ -282,13 +288,15 @@ class Replica:
         self._owner.progressed(self)
 
     def halt(self, reason: str, is_damaged: bool = False) -> None:
-        """Take no further part. `is_damaged`: what the disk holds of it cannot be read; its owner may start it over."""
+        """Stop taking part in the group. `is_damaged` means that its stored data is unreadable, so the manager may
+        rebuild it."""
         self.halted, self.is_damaged = reason, is_damaged
         self._fail_commands(f"partition halted: {reason}")
         self._owner.leadership_changed(self)
 
     def damage_noted(self) -> None:
-        """Its owner has decided whether it is rebuilt; if not, it stays halted."""
+        """Record that the manager has decided whether to rebuild this replica. If it does not, the replica stays
+        halted."""
         self.is_damaged = False
 
     def _take_all(self, outbox: RoundOutput) -> None:
@@ -300,7 +308,8 @@ class Replica:
         ops = outbox.round.ops
         cut = None if ready.truncate_from is None else self._truncate(ready.truncate_from)
         sealed = tuple(self._end.seal(entry) for entry in ready.entries)
-        # Only now that nothing of this Ready can be refused: entries are not removed without those that replace them.
+        # Truncate only now that nothing in this Ready can be rejected: entries are never removed without their
+        # replacements.
         if cut is not None:
             ops.append(cut)
         self._drafted = 0  # every proposal has come out in this Ready, or was overtaken by another leader's entries
@@ -342,7 +351,7 @@ class Replica:
         self._owner.leadership_changed(self)
 
     def _fail_commands(self, why: str, but_of: Term | None = None) -> None:
-        """All of them, but those of the term `but_of`: they are of a leadership that has only just begun."""
+        """Fail all pending commands except those of the term `but_of`, whose leadership has only just begun."""
         for index, (term, done) in list(self.commands.items()):
             if term != but_of:
                 del self.commands[index]
@@ -351,7 +360,8 @@ class Replica:
     # -- the log ---------------------------------------------------------------------------------------------------
 
     def _truncate(self, index: LogIndex) -> TruncateFrom:
-        """Rare: entries that another leader did not keep. One or two short reads from disk are affordable."""
+        """Remove entries that another leader did not keep. This is rare, so one or two short disk reads are
+        affordable."""
         first = self.header(index)
         self._end.truncate(self.header(LogIndex(index - 1)) if index > self.row.raft_start else None)
         assert first.base_offset == self._end.offset, "offsets must be contiguous"
@@ -369,7 +379,8 @@ class Replica:
             outbox.round.must_sync = True
 
     def _safe_commit(self, committed: LogIndex) -> LogIndex:
-        """What may be written as a hint: never beyond what is applied, so that a replay needs no more than the log."""
+        """Return the commit index to store as a hint. It never exceeds the applied index, so a replay needs only the
+        log."""
         return max(self.row.commit_index, min(committed, self.machine.applied_index))
 
     def _put_rows(self, outbox: RoundOutput) -> None:
@@ -378,7 +389,7 @@ class Replica:
         )
 
     def flush(self, outbox: RoundOutput) -> None:
-        """Write derived state and the commit hint although no entry asks for it: a restart then replays less."""
+        """Write derived state and the commit hint even without new entries, so that a restart replays less."""
         self.flushed = self.machine.applied_index
         if self._is_switching:
             return  # the state machine is of a generation that is gone
@@ -389,7 +400,7 @@ class Replica:
             outbox.round.ops.append(PutReplica(self.row))
 
     def _trim(self, outbox: RoundOutput) -> None:
-        """Remove the entries that an applied command has trimmed from this disk too, or that are in the base now."""
+        """Remove from this disk the entries that an applied command has trimmed, or that have been compacted."""
         self._compact(outbox)
         start = LogIndex(min(self.machine.raft_start, self.node.persisted_index + 1))
         if start <= self.row.raft_start or not self.compaction_state.lets_trim:
@@ -403,7 +414,7 @@ class Replica:
         self._remove(last, outbox)
 
     def _compact(self, outbox: RoundOutput) -> None:
-        """Write the slice that was made for the base, if there is one (``replica.compaction.cleaner``)."""
+        """Write the log cleaner's finished slice, if there is one (``compaction.cleaner``)."""
         made = self.compaction_state.take()
         if made is None:
             return
@@ -413,7 +424,8 @@ class Replica:
         outbox.round.written.append(partial(self._compacted, self.compaction_state, self.row.anchor.offset))
 
     def _compacted(self, compaction_state: CompactionState, log_begins: Offset) -> None:
-        """Only now that readers find it in the base may the state machine forget what concerns the log alone."""
+        """Finish a written slice. Only now that readers find the records in the segment may the state machine forget
+        what applies to the log alone."""
         compaction_state.written()
         if compaction_state is self.compaction_state and isinstance(self.machine, PartitionMachine):
             self.machine.log_begins(log_begins)
@@ -433,32 +445,33 @@ class Replica:
         self.extents.drop_below(self.row.raft_start)
 
     def header(self, index: LogIndex) -> LogEntry:
-        """The entry at `index`, perhaps without its payload. What no round has written yet is always in the tail."""
+        """Return the entry at `index`, possibly without its payload. Unwritten entries are always in the cache."""
         entry = self.tail.get(index) or next(self._store.scan_headers(self.generation, index), None)
         if entry is None:
             raise StorageError(f"generation {self.generation} has no entry {index}")
         return entry
 
     def trim_tail(self, budget: int) -> None:
-        """Bring the entries in memory down to `budget` bytes, as far as the disk has them and they are applied."""
+        """Shrink the entry cache to `budget` bytes, evicting only entries that are persisted and applied."""
         if self.tail.bytes > budget:
             self.tail.evict(budget, min(self.node.persisted_index, self.machine.applied_index))
 
     # -- snapshots -------------------------------------------------------------------------------------------------
 
     def set_installing(self, generation: Generation | None) -> list[WriteOp]:
-        """A snapshot is going to be written to `generation`, or (None) nothing comes of it: what to write."""
+        """Return the writes that start installing a snapshot into `generation`, or that abandon it if that is None."""
         row = self.row
         self.row, ops = not_installing_row(row) if generation is None else installing_row(row, generation)
         return ops
 
     def install(self, snapshot: IncomingSnapshot) -> None:
-        """Everything but the state is written: let `snapshot` take this replica's place, if it is still of use."""
+        """Replace this replica's data with `snapshot` if it is still needed. All of it but the state is already
+        written."""
         self._snapshot = snapshot
 
     def _switch(self, outbox: RoundOutput) -> None:
-        """Until the switch is durable the core must not get anything to do: what it would want written belongs to
-        neither generation."""
+        """Write the switch to the snapshot. Until that is durable the core must get no input, because its writes would
+        belong to neither generation."""
         snapshot = self._snapshot
         if snapshot is None or self.halted is not None:
             return
@@ -476,7 +489,7 @@ class Replica:
             outbox.round.installed.append((self.id, self.row.generation))
 
     def switched(self) -> None:
-        """The new generation is durable, and the old one gone: go on from there."""
+        """Continue from the snapshot, now that the new generation is durable and the old one is gone."""
         snapshot, self._snapshot = self._snapshot, None
         assert snapshot is not None
         assert self._is_switching
@@ -498,7 +511,7 @@ class Replica:
     # -- applying --------------------------------------------------------------------------------------------------
 
     def _apply(self, outbox: RoundOutput) -> bool:
-        """Apply what is committed, as far as it is at hand. Returns whether there was anything."""
+        """Apply the committed entries that are in memory, and return whether there were any."""
         machine = self.machine
         commit = self.node.commit_index
         while machine.applied_index < commit:

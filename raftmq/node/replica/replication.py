@@ -1,4 +1,4 @@
-"""Turning the core's append orders into messages: from memory, or read back from disk for a follower that is behind."""
+"""Builds AppendEntries messages for the Raft core, from the entry cache or, for a lagging follower, from disk."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ READ_BYTES = 256 * 1024
 
 
 class ReadBack:
-    """Entries that are no longer in memory, read from disk for a follower that is behind, or for the state machine.
+    """Buffers entries that were read back from disk, for a lagging follower or for the state machine.
 
-    One buffer per reader; the reader None is the state machine.
+    There is one buffer per reader, and the reader None is the state machine.
 
-    A truncation makes a new *epoch*: what was ordered before it may hold entries that are no longer in the log, and is
-    thrown away when it arrives. So whatever is here is in the log.
+    A truncation starts a new *epoch*. A read that was requested before it may contain entries that are no longer in the
+    log, and is discarded on arrival. So every buffered entry is in the log.
     """
 
     def __init__(self, group: GroupId, generation: Generation) -> None:
@@ -40,17 +40,17 @@ class ReadBack:
 
     @property
     def readers(self) -> list[ReplicaId | None]:
-        """Who has a buffer."""
+        """The readers that have a buffer."""
         return list(self._held)
 
     def order(self, reader: ReplicaId | None, first: LogIndex, last: LogIndex, outbox: RoundOutput) -> None:
-        """Have [first, last] read, unless something is being read for `reader` already."""
+        """Request a read of [first, last], unless one is already in progress for `reader`."""
         if reader not in self._ordered:
             self._ordered.add(reader)
             outbox.reads.append(ReadOrder(self._group, self._generation, first, last, READ_BYTES, reader, self._epoch))
 
     def done(self, order: ReadOrder, entries: tuple[LogEntry, ...]) -> None:
-        """What was ordered is here."""
+        """Buffer the entries of a completed read."""
         self._ordered.discard(order.reader)
         self.forget(order.reader)
         if entries and order.epoch == self._epoch:
@@ -58,7 +58,8 @@ class ReadBack:
             held.append(entries)
 
     def failed(self, order: ReadOrder) -> bool:
-        """What was ordered is not there any more. Returns whether it should be: it may have been truncated since."""
+        """Handle a failed read. Return whether its entries should exist, that is, whether no truncation came in
+        between."""
         self._ordered.discard(order.reader)
         return order.epoch == self._epoch
 
@@ -81,15 +82,16 @@ class ReadBack:
         self._held.pop(reader, None)
 
     def truncated(self) -> None:
-        """Entries were removed from the log: trust nothing that was read before."""
+        """Discard all buffers and reads in progress, because the log was truncated."""
         self._held.clear()
         self._epoch += 1
 
 
 class Replication:
-    """The leader's side of one group. Followers near the log's end get entries on the RAFT channel, others on BULK.
+    """Sends a leader's entries to its followers: on the RAFT channel to those near the end of the log, otherwise on
+    BULK.
 
-    ``takes_records``: whether there is room for them on the disk of a node. One that has none would throw them away.
+    ``takes_records`` returns whether a node's disk has space for records. A node without space would discard them.
     """
 
     def __init__(
@@ -102,15 +104,16 @@ class Replication:
         self._bulk_until: dict[ReplicaId, LogIndex] = {}
 
     def start_term(self) -> None:
-        """This node has become leader."""
+        """Reset the channel state, because this node has become leader."""
         self._bulk_until.clear()
 
     def forget(self, member: ReplicaId) -> None:
-        """Nothing that is under way to `member` is counted on any more, so nothing can be overtaken."""
+        """Reset the channel for `member`. Nothing in flight to it is relied on any more, so nothing can be
+        overtaken."""
         self._bulk_until.pop(member, None)
 
     def fill(self, group: GroupId, outbox: RoundOutput) -> None:
-        """Send everything that the core wants sent and that is at hand; order the rest to be read."""
+        """Send all entries that the core wants sent and that are in memory, and request reads for the rest."""
         for target in list(self._node.append_targets()):
             while (order := self._node.next_append(target)) is not None:
                 message = self._message(group, order, outbox)
@@ -127,14 +130,14 @@ class Replication:
         if not outbox.links.takes(group, node, channel):
             return self._without_entries(order)
         has_room = self._takes_records(node)
-        most = order.max_bytes if has_room else 1  # without room one is looked at, in every round
+        most = order.max_bytes if has_room else 1  # for a full disk, check only one entry per round
         entries = self._tail.range(order.first, order.last, most)
         from_disk = not entries
         if from_disk:
             entries = self._read_back.range(order.target, order.first, order.last, most)
         if not entries:
             outbox.links.fill(node, channel, READ_BYTES)
-            # Only what the disk surely has: the rest is in the tail.
+            # Read only what is certainly on disk. The rest is in the entry cache.
             self._read_back.order(
                 order.target, order.first, min(order.last, LogIndex(self._tail.first_index - 1)), outbox
             )
@@ -145,7 +148,7 @@ class Replication:
         return self._append(order, entries), self._channel(order.target, entries[-1].index, from_disk)
 
     def _without_entries(self, order: AppendOrder) -> tuple[AppendEntries, Channel] | None:
-        """What there is to be said to a member that can get no entries now."""
+        """Return an empty append, if one is due, for a member that cannot take entries now."""
         bare = self._node.next_append(order.target, bare=True)
         return None if bare is None else self._bare(bare)
 
@@ -159,13 +162,14 @@ class Replication:
         )
 
     def _channel_of(self, order: AppendOrder) -> Channel:
-        """Where its entries would go."""
+        """Return the channel that the entries of `order` would use."""
         until = self._bulk_until.get(order.target, LogIndex(0))
         is_near = order.first >= self._tail.first_index and self._node.match_index(order.target) >= until
         return Channel.RAFT if is_near else Channel.BULK
 
     def _channel(self, target: ReplicaId, last: LogIndex, from_disk: bool) -> Channel:
-        """Appends of one follower must not overtake each other: back to RAFT only when nothing of BULK is under way."""
+        """Choose the channel. Appends to one follower must not overtake each other, so it returns to RAFT only when
+        nothing is in flight on BULK."""
         until = self._bulk_until.get(target)
         if not from_disk:
             if until is None:
@@ -177,7 +181,7 @@ class Replication:
         return Channel.BULK
 
     def _drop_spent(self) -> None:
-        """What was read from disk stays only as long as its follower has yet to get it."""
+        """Drop the read buffers that their followers no longer need."""
         leads = self._node.role is Role.LEADER
         for reader in self._read_back.readers:
             if reader is None:
@@ -189,7 +193,7 @@ class Replication:
 
 
 def _check_runs(order: AppendOrder, entries: tuple[LogEntry, ...]) -> None:
-    """Each entry must be the one that the core means: an index alone does not say so."""
+    """Check each entry's term against the one that the core expects. An index alone does not identify an entry."""
     runs = [*order.runs, (Term(0), LogIndex(order.last + 1))]
     position = 0
     for entry in entries:

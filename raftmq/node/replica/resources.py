@@ -1,14 +1,15 @@
-"""One budget for the memory of a node: what calls under way may take, so that it refuses early instead of dying.
+"""The memory budget and disk watermarks of a node, which make it reject requests early instead of crashing.
 
-    limit  |######## fixed ########|#### under way ####|          free          |
-           interpreter, RocksDB,    requests, batches that wait, answers that
-           caches, logs: measured   are not sent yet: counted as they come and go
+    limit  |######## fixed ########|#### in flight ####|          free          |
+            interpreter, RocksDB,    requests, waiting batches, unsent
+            caches, logs: measured   responses: counted as they come and go
 
-What is *fixed* is what the process has beyond what is counted, by the last look at it, every second. The rest of the
-limit is for calls. Memory that was freed may stay with the process, and then looks fixed though it is used again: so a
-sixteenth of the limit is left to calls whatever the look says.
+*Fixed* memory is what the process uses beyond the counted bytes, measured every second. The rest of the limit is for
+calls. Freed memory may stay with the process, and then looks fixed although it is reused. So a sixteenth of the limit
+is always left for calls, whatever the measurement says.
 
-``MemoryBudget`` is pure; ``MemoryWatch`` looks.
+``MemoryBudget`` is pure, and ``MemoryWatch`` takes the measurements. ``Watermark`` and ``SpaceWatch`` do the same for
+the disk.
 """
 
 from __future__ import annotations
@@ -38,12 +39,13 @@ LEAST_SHARE = 16
 
 
 class MemoryBudget:
-    """``limit`` in bytes; 0: none, and nothing is refused. ``others``: bytes that are counted elsewhere."""
+    """Limits the memory of calls in flight. ``limit`` is in bytes, and 0 disables it. ``others`` returns the bytes that
+    are counted elsewhere."""
 
     def __init__(self, limit: int, others: Callable[[], int] = lambda: 0) -> None:
         self.limit = limit
         self.resident = 0
-        """By the last measurement; 0: there was none."""
+        """The resident size at the last measurement, or 0 before the first."""
         self.refused = 0
         self._others = others
         self._calls = 0
@@ -52,16 +54,16 @@ class MemoryBudget:
 
     @property
     def used(self) -> int:
-        """Bytes of what is under way."""
+        """Number of bytes in flight."""
         return self._calls + self._others()
 
     @property
     def allowed(self) -> int:
-        """What may be under way now."""
+        """Number of bytes that may be in flight now."""
         return max(self.limit - self._fixed, self.limit // LEAST_SHARE)
 
     def observe(self, resident: int) -> bool:
-        """The process has so many bytes in memory. Whether it has become tight or ceased to be."""
+        """Record the process's resident size in bytes, and return whether ``is_tight`` has changed."""
         self.resident = resident
         self._fixed = max(0, resident - self.used)
         was_tight, self._is_tight = self._is_tight, self.limit > 0 and self._fixed > self.limit * 3 // 4
@@ -69,12 +71,12 @@ class MemoryBudget:
 
     @property
     def is_tight(self) -> bool:
-        """Three quarters of the limit are taken by what calls have no part in."""
+        """Whether fixed memory takes more than three quarters of the limit."""
         return self._is_tight
 
     def check(self, size: int) -> None:
-        """Raises MemoryPressure where there is no room for `size` more bytes. One thing fits always, whatever its size,
-        if nothing else is under way."""
+        """Raise MemoryPressure unless `size` more bytes fit. A single request of any size fits if nothing else is in
+        flight."""
         if self.limit and (used := self.used) and used + size > self.allowed:
             self.refused += 1
             raise MemoryPressure(
@@ -84,7 +86,7 @@ class MemoryBudget:
             )
 
     def take(self, size: int) -> None:
-        """`size` bytes more are under way; ``give`` must follow."""
+        """Count `size` more bytes as in flight. ``give`` must follow."""
         self._calls += size
 
     def give(self, size: int) -> None:
@@ -93,23 +95,23 @@ class MemoryBudget:
 
 
 class Share:
-    """What one request takes of a budget, from its first bytes until the ``with`` block ends. Only what is there
-    counts: whoever announces much and sends little takes no room from others."""
+    """One request's share of a budget, from its first bytes until the ``with`` block ends. Only received bytes count,
+    so a client that announces much and sends little takes nothing from others."""
 
     def __init__(self, budget: MemoryBudget, expected: int = 0) -> None:
-        """`expected`: bytes that will come. Raises MemoryPressure where there is no room for them."""
+        """Raise MemoryPressure unless the `expected` bytes would fit."""
         budget.check(expected)
         self._budget = budget
         self.size = 0
 
     def take(self, size: int) -> None:
-        """`size` bytes have come. Raises MemoryPressure: then they have to go."""
+        """Count `size` received bytes. If this raises MemoryPressure, the caller must discard them."""
         self._budget.check(size)
         self._budget.take(size)
         self.size += size
 
     def end(self) -> None:
-        """Idempotent."""
+        """Release the share. This is idempotent."""
         self._budget.give(self.size)
         self.size = 0
 
@@ -121,13 +123,16 @@ class Share:
 
 
 def resident_bytes() -> int:
-    """What this process has in memory (resident set)."""
+    """Return the resident set size of this process."""
     return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
 class MemoryWatch:
-    """Tells a budget again and again what the process takes, from ``start`` to ``stop``. ``look``: bytes resident.
-    ``trim``: gives freed memory to the system, off the loop: what stays with the process leaves less room for calls."""
+    """A background task that reports the process's memory use to a budget.
+
+    ``look`` returns the resident bytes. ``trim`` returns freed memory to the system and runs off the event loop; memory
+    that stays with the process leaves less for calls.
+    """
 
     def __init__(self, budget: MemoryBudget, look: Callable[[], int], trim: Callable[[], None]) -> None:
         self._budget = budget
@@ -141,12 +146,12 @@ class MemoryWatch:
         self._task = asyncio.create_task(self._run(), name="memory")
 
     def stop(self) -> None:
-        """Idempotent."""
+        """Stop measuring. This is idempotent."""
         if self._task is not None:
             self._task.cancel()
 
     def look(self) -> None:
-        """Once. Reading /proc takes microseconds and never waits for a disk."""
+        """Take one measurement. Reading /proc takes microseconds and never waits for a disk."""
         budget = self._budget
         if budget.observe(self._look()):
             log = _log.warning if budget.is_tight else _log.info
@@ -164,55 +169,56 @@ class MemoryWatch:
 
 LOOK_EVERY_MS = 1_000
 RECLAIM_EVERY_S = 30.0
-"""While there is too little room: deleted rows give theirs back only when RocksDB rewrites its files."""
+"""How often space is reclaimed while the disk is low. Deleted rows free their space only when RocksDB rewrites its
+files."""
 NEAR_BYTES = 128 * 1024 * 1024
-"""What may be written between two looks."""
+"""How much may be written between two measurements."""
 FILES_FLOOR = 64
-"""Inodes. RocksDB needs some 30 for each GB, and a few at any moment."""
+"""Minimum number of free inodes. RocksDB needs about 30 per GB, and a few at any moment."""
 
 
 @frozen
 class Space:
-    """Of a file system, in bytes; ``free`` is what a process without privileges may use."""
+    """The space of a file system, in bytes. ``free`` is what an unprivileged process may use."""
 
     free: int
     capacity: int
     free_files: int | None = None
-    """How many more files it can hold; None: as many as there is room for."""
+    """Number of free inodes, or None if the file system has no such limit."""
     unflushed: int = 0
     """Bytes that the store has in memory, and has to write to files before it can free anything."""
 
 
 def measure(path: Path, unflushed: int = 0) -> Space:
-    """Ask the file system, which may take its time. Raises OSError."""
+    """Query the file system, which may block. Raises OSError."""
     system = os.statvfs(path)
     free_files = system.f_favail if system.f_files else None
     return Space(system.f_bavail * system.f_frsize, system.f_blocks * system.f_frsize, free_files, unflushed)
 
 
 class Watermark:
-    """Room on the disk: a node refuses records while it can still afford everything else.
+    """Turns free-space measurements into a disk level, so that a node rejects records while it can still do everything
+    else.
 
-    A disk without any room stops a node, and RocksDB needs room even to delete. So there are two marks:
+    A completely full disk stops a node, and RocksDB needs space even to delete. So there are two watermarks:
 
         free space   |#### FULL ####|####### LOW #######|        AMPLE
                      0           floor / 2            floor
 
-    What the store has in memory counts as written: its files come to the disk before anything deleted gives its room
-    back. The marks hold for inodes as well, where a file system has a number of them: without one left, no room is of
-    any use.
+    The floor is the smaller of a percentage and a number of bytes. What the store holds in memory counts as written,
+    because its files reach the disk before any deletion frees space. The watermarks also apply to inodes if the file
+    system limits them, because free space is useless without one.
 
-    LOW     As a leader the node takes no records, and hands leadership over to a replica in sync whose disk has room.
-            Its own replicas go on, but do not count as in sync: neither a producer nor ``min_in_sync_replicas`` should
-            rely on them. So one low disk costs a partition a spare replica, and a majority of low disks stops it
-            before any of them is full.
-    FULL    As a follower it takes no records either, and no snapshots: it falls behind, instead of ending.
+    - LOW: as a leader the node accepts no records, and transfers leadership to an in-sync replica whose disk has space.
+      Its own replicas keep running but do not count as in sync, because neither a producer nor ``min_in_sync_replicas``
+      should rely on them. So one low disk costs a partition a spare replica, and a majority of low disks stops it
+      before any of them is full.
+    - FULL: as a follower it accepts no records or snapshots either. It falls behind instead of crashing.
 
-    Votes, metadata, trims and deletions go on at any level: they are small, and they are what makes room. Where others
-    have left none at all, the store holds every write back (``storage.shortage``), and the node is one whose disk
-    hangs. A level is left only when there is a fifth more than the mark, so that it does not flap.
-
-    From measurements to a level, with hysteresis. The floor is the smaller of a share and a number of bytes.
+    Votes, metadata, trims and deletions continue at any level, because they are small and they are what frees space. If
+    other programs have left no space at all, the store stalls every write (``storage.shortage``), and the node behaves
+    like one whose disk hangs. A level is left only when free space is a fifth above its watermark, so that it does not
+    flap.
     """
 
     def __init__(self, percent: int, max_bytes: int) -> None:
@@ -221,11 +227,11 @@ class Watermark:
         self.level = DiskLevel.AMPLE
 
     def floor(self, space: Space) -> int:
-        """Below so many free bytes records are refused."""
+        """Return the number of free bytes below which records are rejected."""
         return min(space.capacity * self._percent // 100, self._max_bytes)
 
     def observe(self, space: Space) -> DiskLevel:
-        """The level now."""
+        """Update the level from a measurement, and return it."""
         floor = self.floor(space)
         level = self._level(max(0, space.free - space.unflushed), floor)
         if floor and space.free_files is not None:
@@ -239,15 +245,15 @@ class Watermark:
         return DiskLevel.LOW if free < self._mark(floor, DiskLevel.LOW) else DiskLevel.AMPLE
 
     def _mark(self, mark: int, level: DiskLevel) -> int:
-        """Where `level` begins; where it ends, if it holds now."""
+        """Return the watermark at which `level` begins or, if it is in effect, ends."""
         return mark + mark // 5 if self.level >= level else mark
 
 
 class SpaceWatch:
-    """Looks again and again, on a thread of its own, from ``start`` to ``stop``.
+    """A background task that measures free disk space on a separate thread.
 
-    ``changed`` is called on the loop with each new level; ``reclaim`` off the loop, with the bytes that it may take
-    before it gives any; ``failed`` if it meets a broken disk.
+    ``changed`` is called on the event loop with each new level. ``reclaim`` is called off the loop, with the number of
+    bytes that it may use temporarily. ``failed`` is called if the disk fails.
     """
 
     def __init__(
@@ -267,7 +273,7 @@ class SpaceWatch:
         self._stopping = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         self.space: Space | None = None
-        """As of the last look."""
+        """The last measurement."""
 
     @property
     def level(self) -> DiskLevel:
@@ -275,23 +281,23 @@ class SpaceWatch:
 
     @property
     def floor(self) -> int:
-        """Bytes below which records are refused; 0 before the first look."""
+        """Free bytes below which records are rejected, or 0 before the first measurement."""
         floor = 0 if self.space is None else self._watermark.floor(self.space)
         return 0 if self.space is None or not floor else floor + self.space.unflushed
 
     async def start(self) -> None:
-        """Return when the level is known."""
+        """Take the first measurement and start the task."""
         await self.look()
         self._task = asyncio.create_task(self._run(), name="disk-space")
 
     async def stop(self) -> None:
-        """Return when nothing of this touches the disk any more. Idempotent."""
+        """Stop the task and wait until it no longer uses the disk. This is idempotent."""
         self._stopping.set()
         if self._task is not None:
             await self._task
 
     async def look(self) -> None:
-        """Measure, report a new level, and make room where there is too little."""
+        """Measure, report a new level, and reclaim space if there is too little."""
         try:
             space = self.space = await asyncio.to_thread(self._look)
         except OSError as error:
@@ -311,7 +317,7 @@ class SpaceWatch:
             await self._make_room(space)
 
     def _pause_s(self) -> float:
-        """Where records may fill the disk within a second, look more often."""
+        """Return the measuring interval, which is shorter when records could fill the disk within a second."""
         is_near = self.space is not None and self.level is DiskLevel.AMPLE and self.space.free < self.floor + NEAR_BYTES
         return LOOK_EVERY_MS / 1000 / (10 if is_near else 1)
 
@@ -337,11 +343,11 @@ class SpaceWatch:
 
 
 def accepts_message(level: DiskLevel, message: object) -> bool:
-    """Whether there is room for what a leader sends that has not heard of it yet: a full disk takes no records. To the
-    leader it is as if the message were lost."""
+    """Return whether a disk at `level` can take `message`. A full disk takes no records, even from a leader that does
+    not know of it yet. To the leader the message appears lost."""
     return level is not DiskLevel.FULL or not isinstance(message, AppendEntries) or not needs_room(message.entries)
 
 
 def needs_room(entries: Iterable[Entry | LogEntry]) -> bool:
-    """There are records among them. What else there is in a log is small, and may free some."""
+    """Return whether any of the entries has records. All other entries are small, and may free space."""
     return any(entry.kind is EntryKind.DATA for entry in entries)

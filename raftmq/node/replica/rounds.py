@@ -1,4 +1,4 @@
-"""What one pass over the groups wants done: collected here, executed by the driver (or by a simulator)."""
+"""The output of one round over the replicas: writes, messages and reads for the driver or the simulator to execute."""
 
 from __future__ import annotations
 
@@ -13,22 +13,22 @@ from raftmq.core.records.entry import LogEntry
 from raftmq.node.interfaces import Channel, Frame, GroupMessage, WriteOp
 
 AT_ONCE = 16
-"""So many groups ask again in one round, for each link."""
+"""Number of waiting groups that retry per link and round."""
 
 HasRoom = Callable[[NodeId, Channel, int], bool]
 """``interfaces.Transport.has_room``."""
 
 
 class LinkFlowControl:
-    """Flow control of one node's links to the others, among the groups that have entries to send there.
+    """Flow control for this node's links to its peers, shared by all groups that have entries to send.
 
-    Every group has a window of its own, and knows nothing of the others. A node that comes back is behind in all of
-    them at once, and what they would send it together no queue can hold: the stream would be cut, with all that waits
-    in it, and everything read from disk and packed anew, again and again. So a leader asks for room before it reads or
+    Each group has its own window and knows nothing of the others. A node that comes back is behind in all groups at
+    once, and no send queue can hold what they would send together. The stream would be reset with everything queued in
+    it, and the entries would be read and encoded again and again. So a leader checks for capacity before it reads or
     sends entries:
 
-        entries to send ──takes──> sent, as ever
-                              └──> an append without entries; waits ──there is room again──> asks again, some at a time
+        entries to send ──takes──> sent
+                            └──> an empty append; waits ──capacity is free──> retries, a few groups at a time
     """
 
     def __init__(self, has_room: HasRoom = lambda *_: True) -> None:
@@ -36,26 +36,27 @@ class LinkFlowControl:
         self._taken: Counter[tuple[NodeId, Channel]] = Counter()
         """Bytes that this round is going to send."""
         self._waiting: dict[tuple[NodeId, Channel], dict[GroupId, None]] = {}
-        """In order of their arrival."""
+        """The groups that are waiting for each link, in order of arrival."""
 
     def takes(self, group: GroupId, node: NodeId, channel: Channel) -> bool:
-        """Whether entries of `group` may be read for `node`, or sent there. If not, it is among the ``next``."""
+        """Return whether entries of `group` may be read for or sent to `node`. If not, ``next`` will return it
+        later."""
         if self._has_room(node, channel, self._taken[node, channel]):
             return True
         self._waiting.setdefault((node, channel), {})[group] = None
         return False
 
     def fill(self, node: NodeId, channel: Channel, size: int) -> None:
-        """So many bytes are going to be sent."""
+        """Record that `size` bytes will be sent in this round."""
         self._taken[node, channel] += size
 
     def begin(self) -> None:
-        """A new round. What the one before was going to send waits on the links now."""
+        """Start a new round. The bytes of the previous round are now counted by the send queues."""
         self._taken.clear()
 
     def next(self) -> list[GroupId]:
-        """Groups that are to ask again, now that there is room. To be called in every round, and at every heartbeat:
-        there may be no other reason for a round."""
+        """Return the groups that should retry now that there is capacity. Call this in every round, and at every
+        heartbeat because there may be no other reason for a round."""
         found: list[GroupId] = []
         for link in [link for link in self._waiting if self._has_room(*link, 0)]:
             waiting = self._waiting[link]
@@ -70,9 +71,9 @@ class LinkFlowControl:
 
 @frozen
 class ReadOrder:
-    """Entries that are no longer in memory: to be read off the loop, then handed to ``ReplicaManager.read_done``.
+    """A request to read entries from disk, off the event loop, and pass them to ``ReplicaManager.read_done``.
 
-    ``reader`` None: for the state machine; otherwise for this follower.
+    ``reader`` is the follower that needs them, or None for the state machine.
     """
 
     group: GroupId
@@ -82,12 +83,12 @@ class ReadOrder:
     max_bytes: int
     reader: ReplicaId | None
     epoch: int
-    """Of the group's ``ReadBack``: another one where the log was truncated meanwhile."""
+    """The epoch of the group's ``ReadBack``, which changes when the log is truncated."""
 
 
 @frozen
 class PersistMark:
-    """To be reported by ``RaftNode.persisted`` when the round is durable."""
+    """A log position to report to ``RaftNode.persisted`` when its round is durable."""
 
     group: GroupId
     generation: Generation
@@ -100,7 +101,7 @@ class Round:
     """One batch for the disk, and what may happen only after it is durable.
 
     Rounds are written and become durable in the order in which they were made; several may share one write and one
-    sync. A round with ``must_sync`` False carries derived state only: it may become durable whenever.
+    sync. A round with ``must_sync`` False carries derived state only: it may become durable at any later time.
     """
 
     number: int
@@ -111,18 +112,19 @@ class Round:
     installed: list[tuple[GroupId, Generation]] = field(default_factory=list)
     """Replicas that go on from a snapshot, in this generation, once the round is durable."""
     written: list[Callable[[], None]] = field(default_factory=list)
-    """To be called when the round is written, durable or not."""
+    """Callbacks to run when the round is written, whether or not it is durable."""
     queued_at: float = 0.0
     """When the driver queued it for the storage thread, by that driver's clock in seconds."""
 
     @property
     def is_empty(self) -> bool:
-        """Nothing depends on it."""
+        """Whether the round has no writes and nothing waits for it."""
         return not (self.ops or self.marks or self.after or self.written)
 
 
 class RoundOutput:
-    """One pass's orders. Messages are gathered per node and channel, so that each peer gets one frame a round."""
+    """Collects the output of one round. Messages are grouped by node and channel, so that each gets one frame per
+    round."""
 
     def __init__(self, number: int, links: LinkFlowControl | None = None) -> None:
         self.links = links or LinkFlowControl()
@@ -144,7 +146,7 @@ class RoundOutput:
 
 @frozen
 class ReadResult:
-    """What came of a ``ReadOrder``."""
+    """The entries read for a ``ReadOrder``."""
 
     order: ReadOrder
     entries: tuple[LogEntry, ...]

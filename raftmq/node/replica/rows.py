@@ -1,4 +1,4 @@
-"""How a replica's row changes, and what is written along with it. Pure: from the old row to the new one."""
+"""Pure functions that compute a replica's new row, and the writes that go with it, from the old row."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def next_generation(rows: list[ReplicaRow]) -> Generation:
-    """A generation that nothing on this disk belongs to."""
+    """Return a generation that is unused on this disk."""
     return Generation(max((max(row.generation, row.installing or 0, row.damaged or 0) for row in rows), default=0) + 1)
 
 
@@ -29,11 +29,11 @@ def fresh_row(
     departed: Term | None = None,
     kind: TopicKind = TopicKind.RECORDS,
 ) -> ReplicaRow:
-    """The row of a replica that is created with the group's first configuration.
+    """Return the row of a new replica with the group's initial configuration.
 
-    ``lost``: what this disk is known to have lost. A replica of the group may have been there, and may have voted:
-    the new one is suspect then, in a term above any in which that can have been. ``departed``: the term of the replica
-    that was here before and was removed (see ``ReplicaTombstones``).
+    ``lost`` describes what this disk is known to have lost. A replica of the group may have existed and voted, so the
+    new one is then suspect, in a term above any that the old one can have voted in. ``departed`` is the term of an
+    earlier replica that was removed (see ``ReplicaTombstones``).
     """
     terms = [lost.term] if lost is not None and group <= lost.group else []
     if departed is not None:
@@ -43,20 +43,22 @@ def fresh_row(
 
 
 def may_rebuild(row: ReplicaRow, me: ReplicaId) -> bool:
-    """Whether the others are a majority without it. If not, no leader could ever clear it of suspicion."""
+    """Return whether the other voters are a majority without `me`. If not, no leader could ever clear its suspect
+    state."""
     _, membership = row.memberships[-1]
     both = [voters for voters in (membership.voters, membership.outgoing) if voters]
     return all(2 * len(voters - {me}) > len(voters) for voters in both)
 
 
 def rebuilt_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow, list[WriteOp]]:
-    """A replica of the same group that begins with nothing in `generation`; what is left of `row` stays beside it.
+    """Return the row of an empty replacement replica in `generation`. The data of `row` is kept beside it.
 
-    It may have lost what it acknowledged, so it is suspect, in a term above every one in which it can have voted: no
-    leader that counts on what it once held goes on, and only one that was elected without it can clear it.
+    The replica may have lost entries that it acknowledged, so it is suspect, in a term above every one in which it can
+    have voted. No leader that relies on what it once held can continue, and only one that was elected without it can
+    clear its suspect state.
 
-    It begins with the newest configuration that is known to be committed: a later one may have been overwritten, and
-    then no entry of the log would correct it.
+    It starts with the newest configuration that is known to be committed. A later one may have been overwritten, and
+    then no log entry would correct it.
     """
     _, membership = row.memberships[0]
     whole, ops = not_installing_row(row)
@@ -70,8 +72,8 @@ def rebuilt_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow, li
 
 
 def row_after_ready(row: ReplicaRow, ready: Ready, commit: LogIndex) -> ReplicaRow:
-    """With the hard state, the suspicion and the configurations that `ready` brings: of those the newest one at or
-    below `commit`, and every later one. `row` itself where that changes nothing."""
+    """Return the row with the hard state, suspect flag and configurations from `ready`, or `row` itself if nothing
+    changes. It keeps the newest configuration at or below `commit`, and all later ones."""
     memberships = list(row.memberships)
     if ready.truncate_from is not None:
         memberships = [pair for pair in memberships if pair[0] < ready.truncate_from]
@@ -86,7 +88,7 @@ def row_after_ready(row: ReplicaRow, ready: Ready, commit: LogIndex) -> ReplicaR
 
 
 def trimmed_row(row: ReplicaRow, last: LogEntry, log_start: Offset) -> tuple[ReplicaRow, list[WriteOp]]:
-    """Without the entries up to `last`; records can be read from `log_start` on."""
+    """Return the row and writes that remove the entries up to `last`. Records are readable from `log_start` on."""
     start = LogIndex(last.index + 1)
     anchor = Anchor(last.term, last.chain, last.next_offset, last.log_tick, last.wall_ms)
     new = replace(row, raft_start=start, anchor=anchor, log_start_offset=log_start)
@@ -99,19 +101,19 @@ def trimmed_row(row: ReplicaRow, last: LogEntry, log_start: Offset) -> tuple[Rep
 
 
 def drop_damaged(old: ReplicaRow, new: ReplicaRow) -> list[WriteOp]:
-    """What was kept of a damaged replica, and is not needed any more."""
+    """Return the writes that drop a damaged generation once it is no longer needed."""
     return [] if old.damaged in (None, new.damaged) else [DropReplica(old.group, old.damaged)]
 
 
 def installing_row(row: ReplicaRow, generation: Generation) -> tuple[ReplicaRow, list[WriteOp]]:
-    """A snapshot is going to be written to `generation`; this has to be written before."""
+    """Return the row and writes that must precede writing a snapshot to `generation`."""
     assert row.installing is None
     new = replace(row, installing=generation)
     return new, [PutReplica(new)]
 
 
 def not_installing_row(row: ReplicaRow) -> tuple[ReplicaRow, list[WriteOp]]:
-    """Nothing comes of the snapshot that was being written, if one was."""
+    """Return the row and writes that abandon a partly written snapshot, if there is one."""
     if row.installing is None:
         return row, []
     new = replace(row, installing=None)
@@ -119,6 +121,6 @@ def not_installing_row(row: ReplicaRow) -> tuple[ReplicaRow, list[WriteOp]]:
 
 
 def installed_row(row: ReplicaRow, snapshot: IncomingSnapshot) -> tuple[ReplicaRow, list[WriteOp]]:
-    """`snapshot` takes this generation's place, in one batch."""
+    """Return the row and the single batch of writes that replace this generation with `snapshot`."""
     new = snapshot.row(row)
     return new, [*snapshot.state_ops(), PutReplica(new), DropReplica(row.group, row.generation)]

@@ -1,4 +1,4 @@
-"""The node's disk behind ``interfaces.Store``: RocksStore (rocks.py), and MemoryStore (memory.py) for simulation.
+"""Implements ``interfaces.Store``: RocksStore (rocks.py) on disk, and MemoryStore (memory.py) for the simulator.
 
-The README beside this file has the families, the rules with their reasons, and the tail marker's argument.
+The README of this package describes the column families, the rules with their reasons, and why the tail marker is safe.
 """

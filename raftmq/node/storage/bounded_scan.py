@@ -2,8 +2,8 @@
 
 RocksDB steps over deleted rows one by one until it has compacted them away, and the binding holds the GIL for a whole
 ``seek`` or ``next``. Rewriting the keys of a compacted topic leaves long runs of such rows. The cursors here give up
-after ``SKIPS_MAX`` of them. RocksDB does not tell where it gave up, so the scan continues in windows of the key space:
-a window is halved when it holds too many deleted rows, and doubled when it was read to its end.
+after ``SKIPS_MAX`` of them. RocksDB does not report where it gave up, so the scan continues in windows of the key
+space: a window is halved when it holds too many deleted rows, and doubled when it was read to its end.
 """
 
 from __future__ import annotations

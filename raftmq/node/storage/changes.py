@@ -1,9 +1,9 @@
-"""From write operations to rows.
+"""Translates write operations into RocksDB rows.
 
-A batch may truncate a log that it has appended to, and append again. RocksDB would apply that in order, but what
-has to be deleted from the time index depends on what the log holds at that point, and a batch cannot be read. So
-the operations on each log are first folded into at most one truncation of what is stored and one run of entries
-after it; the rest of the batch keeps its order.
+A batch may truncate a log that it has appended to, and append again. RocksDB would apply that in order, but what has to
+be deleted from the time index depends on what the log holds at that point, and a batch cannot be read. So the
+operations on each log are first reduced to at most one truncation of what is stored and one run of entries after it;
+the rest of the batch keeps its order.
 """
 
 from __future__ import annotations
@@ -67,11 +67,11 @@ class LogChange:
 
 @frozen
 class Tail:
-    """The end of a stored log. ``next_index`` None: the log is empty and may start anywhere."""
+    """The end of a stored log. ``next_index`` is None if the log is empty and may start anywhere."""
 
     next_index: LogIndex | None
     bucket: int
-    """Newest bucket of the time index; -1: there is none."""
+    """The newest bucket of the time index, or -1 if there is none."""
 
 
 class Tails:
@@ -87,7 +87,7 @@ class Tails:
         return tail
 
     def update(self, tails: dict[Generation, Tail | None]) -> None:
-        """After a write: the new ends. None: the log is gone."""
+        """Record the new ends after a write. None means that the log was dropped."""
         for generation, tail in tails.items():
             if tail is None:
                 self._known.pop(generation, None)
@@ -95,8 +95,8 @@ class Tails:
                 self._known[generation] = tail
 
     def newest_before(self, generation: Generation, offset: Offset) -> tuple[int, int | None]:
-        """The newest stored bucket that starts below `offset` (-1: there is none), and the first one that does not
-        (None: there is none)."""
+        """Return the newest stored bucket that starts below `offset`, or -1, and the first one that does not, or
+        None."""
         first: int | None = None
         with self._database.scan(Family.TIMES, *generation_range(generation), backwards=True) as cursor:
             for key, value in cursor:
@@ -116,15 +116,16 @@ class Tails:
 
 
 class BatchBuilder:
-    """Fills one batch. What it learns takes effect in ``finish``'s caller only, after the write succeeded."""
+    """Builds one write batch. The caller of ``finish`` applies its results to the cached state only after the write
+    succeeded."""
 
     def __init__(self, batch: Batch, tails: Tails, generations: dict[GroupId, Generation]) -> None:
-        """`generations`: of each group's row as stored."""
+        """`generations` holds the generation in each group's stored row."""
         self.batch = batch
         self.tails: dict[Generation, Tail | None] = {}
-        """Ends of logs after this batch; None: the log is gone."""
+        """The ends of the logs after this batch, or None for a dropped log."""
         self.generations: dict[GroupId, Generation | None] = {}
-        """Generations in replicas' rows after this batch; None: the row is gone."""
+        """The generations in the replica rows after this batch, or None for a deleted row."""
         self.term = Term(0)
         self.groups = 0
         """Ceilings for the tail marker."""
@@ -176,7 +177,8 @@ class BatchBuilder:
         return self._logs.setdefault(generation, LogChange())
 
     def _drop(self, op: DropReplica) -> None:
-        """The group's row goes too, unless it speaks of another generation: an install switches first."""
+        """Delete a generation. The group's row is deleted too, unless a snapshot install has switched it to another
+        one."""
         begin, end = generation_range(op.generation)
         for family in REPLICA_FAMILIES:
             self.batch.delete_range(family, begin, end)
@@ -188,10 +190,11 @@ class BatchBuilder:
         self.tails[op.generation] = None
 
     def _trim(self, op: TrimBefore) -> None:
-        """Range deletions begin where the last trim ended: overlapping ones would make every later read slower.
+        """Trim a log. Range deletions begin where the last trim ended, because overlapping ones would slow all later
+        reads.
 
-        Of the time index only seconds before that of the newest entry removed go: a reader that looks up a later
-        instant finds the row that it found before, and clips its offset to the log's start.
+        The time index loses only the seconds before that of the newest removed entry. A reader that looks up a later
+        time finds the same row as before, and clamps its offset to the log start.
         """
         change = self._logs.get(op.generation)
         first = op.end.index if change is None or not change.entries else change.entries[0].index

@@ -1,4 +1,4 @@
-"""What every store checks of what it reads, so that a fake is no more lenient than the disk."""
+"""Integrity checks that both stores apply to reads, so that the in-memory store is no more lenient than the disk."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _KIND_AT = 1
 
 
 def is_data_row(row: bytes) -> bool:
-    """True where an undecoded row says that it has a payload. A wrong answer is found by the row's checksum."""
+    """Return whether an undecoded row claims to have a payload. The row's checksum catches a wrong claim."""
     return len(row) > _KIND_AT and row[_KIND_AT] == EntryKind.DATA
 
 
 def decode_entry(generation: Generation, row: bytes, payload: bytes | None) -> LogEntry:
-    """``decode`` with the errors of the port."""
+    """Like ``decode``, but raise StorageError for a corrupt entry."""
     try:
         return decode(row, payload)
     except CorruptEntry as error:
@@ -26,9 +26,9 @@ def decode_entry(generation: Generation, row: bytes, payload: bytes | None) -> L
 
 
 def checked(generation: Generation, first: LogIndex, entries: Iterable[LogEntry]) -> Iterator[LogEntry]:
-    """`entries`, as long as they are what a log holds from `first` on. Raises StorageError at the first that is not.
+    """Yield `entries`, and raise StorageError at the first that does not continue a log from `first` on.
 
-    The chain hash is checked from the second entry on: what the first follows, only the caller can know.
+    The hash chain is checked from the second entry on, because only the caller knows what precedes the first.
     """
     expected, chain = first, None
     for entry in entries:

@@ -1,20 +1,23 @@
-"""RocksDB with its sharp edges filed off: everything that touches the binding is here and in options.py.
+"""A safe wrapper around RocksDB. Only this module and options.py use the binding.
 
-What the binding does that this module keeps from its callers:
+It hides these pitfalls of the binding from its callers:
 
-- A bound given to ``ReadOptions`` is not copied: options and bytes must live as long as the iterator. Its "lower
-  bound" sets the upper one. So: ``Cursor`` keeps both, knows only upper bounds, and checks every key.
-- A scan that meets a corrupt block just ends; only ``status()`` tells. ``Cursor`` asks at every end.
+- A bound given to ``ReadOptions`` is not copied, so the options and the bytes must live as long as the iterator.
+  Setting the "lower bound" sets the upper one. ``Cursor`` therefore keeps both alive, uses only upper bounds, and
+  checks every key.
+- A scan that meets a corrupt block simply ends, and only ``status()`` reveals it. ``Cursor`` checks that at every end.
 - A step of a scan holds the GIL while it passes deleted rows. ``Cursor`` can limit their number (bounded_scan.py).
-- An inverted ``delete_range`` poisons the database for good. ``Batch`` asserts the order.
-- ``write`` waits in a write stall with the GIL held. It is set not to; "Write stall" then means that nothing
-  was applied, and becomes StorageStalled. So does a write for which there is no room: it is not even tried.
-- After any other failed write or sync nothing is known any more (a page whose fsync failed is marked clean). The
-  failure latches: every later call raises it again, as StorageExhausted where something had run out (shortage.py), and
-  as StorageError otherwise.
-- ``close`` flushes one family and leaves the database locked while any handle lives. ``Database`` owns them all.
+- An inverted ``delete_range`` poisons the database permanently. ``Batch`` asserts the order.
+- ``write`` would wait out a write stall with the GIL held, and is configured not to. "Write stall" then means that
+  nothing was applied, and becomes StorageStalled. So does a write for which the disk has no space, which is not even
+  attempted.
+- After any other failed write or sync, the state on disk is unknown (a page whose fsync failed is marked clean). The
+  failure latches: every later call raises it again, as StorageExhausted if a resource had run out (shortage.py), and
+  otherwise as StorageError.
+- ``close`` flushes only one family, and leaves the database locked while any handle lives. ``Database`` owns all
+  handles.
 
-Snapshots are not used: an iterator of a snapshot ignores it. An open iterator *is* a snapshot.
+RocksDB snapshots are not used, because an iterator of a snapshot ignores it. An open iterator *is* a snapshot.
 """
 
 from __future__ import annotations
@@ -39,10 +42,10 @@ _OF_THE_BINDING = "rocksdict-config.json"
 
 
 def linked(database: Path) -> TemporaryDirectory[str]:
-    """A directory with links to the files of `database`, to read it without writing anything beside them: the binding
-    writes a file of its own into every directory that it opens, also to read only.
+    """Return a temporary directory with links to the files of `database`, for reading it without modifying it. The
+    binding writes a file of its own into every directory that it opens, even read-only.
 
-    Raises OSError, also where a file may not be read: whether that one is damaged is not known.
+    Raises OSError, also for a file without read permission, because it is then unknown whether that file is damaged.
     """
     files = [file.absolute() for file in database.iterdir() if file.name != _OF_THE_BINDING]
     for file in files:
@@ -60,7 +63,7 @@ Range = tuple[Family, bytes, bytes]
 
 LOOKUPS_AT_ONCE = 64
 STALL_PAUSE_S = 0.005
-"""While RocksDB takes nothing at all. Asking costs nothing then."""
+"""The retry interval while RocksDB has stopped writes completely. Retrying costs nothing then."""
 
 _AGE_CUTOFF = "blob_garbage_collection_age_cutoff"
 _START_OVER = (
@@ -71,13 +74,14 @@ _DAMAGED = (
     ". A file of the database is damaged, and must be rewritten: RocksDB will refuse all writes again and again"
     + _START_OVER
 )
-"""What reads meet costs one replica. What RocksDB meets when it joins files ends the node, now or at its next start."""
+"""Damage found by a read costs one replica. Damage found by a RocksDB compaction stops the node, now or at its next
+start."""
 _GARBAGE_SHARE_MIN = 10
 """Less than a tenth of garbage is not worth copying the rest."""
 
 
 class Batch:
-    """Changes that are applied in order, all or nothing, once."""
+    """A write batch, whose changes are applied atomically, in order, and only once."""
 
     def __init__(self, handles: dict[Family, ColumnFamily]) -> None:
         self._handles = handles
@@ -123,10 +127,10 @@ class Cursor:
         self._options.set_max_skippable_internal_keys(skips_max)
         self._iterator: RdictIter | None = table.iter(self._options)
         self._target: bytes | None = begin
-        """Where the next step starts; None: one row further. Moved to late, because moving reads the value."""
+        """Where the next step seeks to, or None to advance one row. Seeking is deferred because it reads the value."""
 
     def next(self) -> Row | None:
-        """The next row; None at the end. Raises StorageError."""
+        """Return the next row, or None at the end. Raises StorageError."""
         with self._gate:
             if self._iterator is None:
                 raise StorageError("the store was closed under a scan")
@@ -150,7 +154,7 @@ class Cursor:
             yield row
 
     def drop(self) -> None:
-        """Let go of the database; the gate must be held."""
+        """Release the iterator. The caller must hold the gate."""
         self._iterator = None
 
     def _step(self, iterator: RdictIter) -> Row | None:
@@ -183,8 +187,11 @@ class Database:
     def __init__(
         self, path: Path, tuning: Tuning, *, create: bool, read_only: bool = False, whole: bool = False
     ) -> None:
-        """`whole`: refuse a write-ahead log that does not end with a whole record, as one does after a crash. Raises
-        StorageError where RocksDB refuses, and OSError where there is no way to look with `read_only`."""
+        """Open the database. With `whole`, reject a write-ahead log that ends in a partial record, as it may after a
+        crash.
+
+        Raises StorageError if RocksDB cannot open it, and OSError if the files cannot be linked for `read_only`.
+        """
         self._cache_bytes = tuning.block_cache
         self._caches = {family: Cache(self._cache_bytes) for family in Family}
         self._links = linked(path) if read_only else None
@@ -204,7 +211,7 @@ class Database:
         self._write_options = write_options()
         self._age_cutoff = tuning.blob_age_cutoff
         self._gate = threading.Lock()
-        # Weak: a scan that was asked for and never begun pins nothing once it is forgotten.
+        # Weak, so that a scan that was created but never started pins nothing once it is unreferenced.
         self._cursors: WeakSet[Cursor] = WeakSet()
         self._failure: StorageError | StorageExhausted | None = None
         self._closed = False
@@ -222,11 +229,11 @@ class Database:
 
     @property
     def usable(self) -> bool:
-        """Neither failed nor closed."""
+        """Whether the database has neither failed nor been closed."""
         return self._failure is None and not self._closed
 
     def fail(self, what: str, error: Exception) -> StorageError | StorageExhausted:
-        """Latch a failure; what is returned is to be raised."""
+        """Latch a failure, and return the exception for the caller to raise."""
         if "Corruption" in str(error):
             self._failure = StorageError(f"{what}: {error}{_DAMAGED}")
         else:
@@ -242,15 +249,15 @@ class Database:
     # -- writing -----------------------------------------------------------------------------------------------
 
     def batch(self) -> Batch:
-        """Raises StorageStalled while it could not be written anyway."""
+        """Return a new batch. Raises StorageStalled while it could not be written anyway."""
         if wait_s := self._pace.wait_s():
             raise StorageStalled("RocksDB slows writes down: its compactions are behind", wait_s)
         return Batch(self._handles)
 
     def write(self, batch: Batch, *, wait: bool = False) -> None:
-        """Apply, not durable. The batch is used up, whatever happens. Raises StorageStalled or StorageError.
+        """Apply a batch without syncing it. The batch is consumed in any case. Raises StorageStalled or StorageError.
 
-        `wait`: rather stand in a write stall, with the GIL held; for the time before anything else runs.
+        With `wait`, block in a write stall with the GIL held. Use that only at start-up, before anything else runs.
         """
         self.check()
         size = batch.raw.size_in_bytes()
@@ -283,10 +290,11 @@ class Database:
             raise self._unfinished(f"a flush of {family} failed", error) from error
 
     def compact(self, family: Family, spare: int) -> None:
-        """Rewrite a family's files without what was deleted; other threads run meanwhile. Raises as ``flush`` does.
+        """Rewrite a family's files without the deleted rows. Other threads keep running. Raises the same errors as
+        ``flush``.
 
-        A blob file goes only when no value in it is alive. `spare`: so many bytes of live values may be copied out of
-        the oldest blob files to that end, before any of them goes.
+        A blob file is removed only when none of its values is live. To that end, up to `spare` bytes of live values may
+        be copied out of the oldest blob files before any of them is removed.
         """
         self.check()
         table = self._tables[family]
@@ -305,35 +313,35 @@ class Database:
 
     @property
     def unflushed_bytes(self) -> int:
-        """What flushes of all families would write, at most."""
+        """An upper bound on what flushing all families would write."""
         self.check()
         return sum(table.property_int_value("rocksdb.cur-size-all-mem-tables") or 0 for table in self._tables.values())
 
     @property
     def cached_bytes(self) -> int:
-        """What was read from files, and is kept for the next reader."""
+        """The size of the block caches."""
         return sum(cache.get_usage() for cache in self._caches.values())
 
     def empty_caches(self) -> None:
-        """Forget all that no reader holds at the moment."""
+        """Evict all cached blocks that no reader is using."""
         for cache in self._caches.values():
             cache.set_capacity(0)
             cache.set_capacity(self._cache_bytes)
 
     def _delayed_rate(self) -> int:
-        """Bytes a second that RocksDB lets through; 0 while it holds nothing back."""
+        """Return RocksDB's write rate limit in bytes per second, or 0 if it is not throttling."""
         return self._tables[Family.NODE].property_int_value("rocksdb.actual-delayed-write-rate") or 0
 
     def _unfinished(self, what: str, error: Exception) -> StorageError | StorageExhausted:
-        """Flushes and compactions write new files, and let go of the old ones at their end: where something has run
-        out, all is as before. Whether RocksDB still takes writes, the next one tells."""
+        """Return the error for a failed flush or compaction. Both write new files and release the old ones last, so
+        running out of a resource changes nothing. The next write shows whether RocksDB still accepts writes."""
         failure = storage_error(what, error)
         return failure if isinstance(failure, StorageExhausted) else self.fail(what, error)
 
     # -- reading -----------------------------------------------------------------------------------------------
 
     def get(self, family: Family, key: bytes) -> bytes | None:
-        """Raises StorageError."""
+        """Return the value at `key`, or None. Raises StorageError."""
         with self._gate:
             self.check()
             try:
@@ -343,7 +351,8 @@ class Database:
             return value
 
     def get_all(self, family: Family, keys: list[bytes]) -> list[bytes | None]:
-        """The value at each key, looked up by ``LOOKUPS_AT_ONCE``: other reads wait meanwhile. Raises StorageError."""
+        """Return the value at each key. Keys are looked up in chunks of ``LOOKUPS_AT_ONCE``, because other reads wait
+        meanwhile. Raises StorageError."""
         values: list[bytes | None] = []
         for first in range(0, len(keys), LOOKUPS_AT_ONCE):
             with self._gate:
@@ -355,13 +364,13 @@ class Database:
         return values
 
     def cursor(self, family: Family, begin: bytes, end: bytes, *, skips_max: int = 0) -> Cursor:
-        """Rows of one range as they are now, for as long as needed: to be handed back to ``release``."""
+        """Return a cursor over the current rows of a range. The caller must pass it to ``release``."""
         with self._gate:
             return self._cursor(family, begin, end, skips_max=skips_max)
 
     @contextmanager
     def scan(self, family: Family, begin: bytes, end: bytes, *, backwards: bool = False) -> Iterator[Cursor]:
-        """Rows of one range as they are now, for the time of a block."""
+        """Provide a cursor over the current rows of a range for the duration of a block."""
         with self._gate:
             cursor = self._cursor(family, begin, end, backwards=backwards)
         try:
@@ -371,9 +380,9 @@ class Database:
 
     @contextmanager
     def scans(self, ranges: Sequence[Range]) -> Iterator[list[Cursor]]:
-        """Rows of several ranges, all as of one instant, for the time of a block.
+        """Provide cursors over several ranges, all as of one instant, for the duration of a block.
 
-        Each cursor is a snapshot of its own family only, so they are made again until no write came between.
+        Each cursor is a snapshot of its own family only, so they are recreated until no write has come in between.
         """
         with self._gate:
             cursors = self._made_at_once(ranges)
@@ -384,7 +393,7 @@ class Database:
                 self.release(cursor)
 
     def release(self, cursor: Cursor) -> None:
-        """Let go of what a cursor pins. Idempotent."""
+        """Release what a cursor pins. This is idempotent."""
         with self._gate:
             cursor.drop()
             self._cursors.discard(cursor)
@@ -410,9 +419,9 @@ class Database:
     # -- the end -----------------------------------------------------------------------------------------------
 
     def close(self, *, flush: bool = True) -> None:
-        """Flush every family, let go of every handle, close. Idempotent. After a failure: only let go.
+        """Flush every family, release every handle and close the database. After a failure, nothing is flushed.
 
-        Raises StorageError where a flush fails; the database is closed all the same.
+        This is idempotent. Raises StorageError if a flush fails; the database is closed all the same.
         """
         if self._closed:
             return
@@ -424,7 +433,7 @@ class Database:
             self._let_go()
 
     def _let_go(self) -> None:
-        """The families' tables are dropped, not closed: to close one flushes it."""
+        """Release all handles. The families' tables are dropped, not closed, because closing one flushes it."""
         with self._gate:
             self._closed = True
             for cursor in self._cursors:
@@ -439,6 +448,6 @@ class Database:
                 if self._links is not None:
                     self._links.cleanup()
             except Exception as error:
-                # After a failed write close complains about it once more: that is known.
+                # After a failed write, close reports that known failure again.
                 if self._failure is None:
                     raise self.fail("close failed", error) from error

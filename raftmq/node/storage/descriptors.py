@@ -1,7 +1,7 @@
-"""How many files this process may have open, and who gets how many of them.
+"""Divides the process's file descriptor limit between the store, peers and clients.
 
-A store that cannot open a file any more stops the node. So RocksDB is given a number of files and closes the ones that
-it used longest ago, and clients are refused connections before those files are gone::
+A store that cannot open a file any more stops the node. So RocksDB gets a fixed number of files and closes the least
+recently used ones, and client connections are rejected before they can take the store's share::
 
     |-- itself: http, logs --|-- other nodes --|-- the store --|----------- clients ------------|
     0                                                                                         limit
@@ -13,30 +13,32 @@ import resource
 from contextlib import suppress
 
 LIMIT_MAX = 1 << 20
-"""More than this is not asked for."""
+"""The highest limit that the process requests."""
 ITSELF = 64
-"""A node without clients or a store has 25 open, and its http port takes 32 connections."""
+"""Reserved for the process itself. A node without clients or a store has 25 open, and its HTTP port takes 32
+connections."""
 EACH_PEER = 16
 """Connections with one other node, in both directions, also while old ones are still being closed."""
 STORE_STEP, STORE_MAX = 64, 1024
-"""RocksDB counts in 64 separate parts. More than this would not be faster: an open table file takes memory for its
-index, and to open one again takes a fraction of a millisecond."""
+"""RocksDB's table cache has 64 shards. More than the maximum would not be faster: an open table file takes memory for
+its index, and reopening one takes a fraction of a millisecond."""
 BESIDE = 32
-"""What the store has open besides: directories, logs, and files that are being written."""
+"""The store's other descriptors: directories, logs, and files that are being written."""
 CLIENTS_MIN = 16
 
 
 def raise_limit() -> None:
-    """Have as many as the system allows. What a shell gives, usually 1,024, is meant for programs with ``select``."""
+    """Raise the soft limit as far as the system allows. A shell's default, usually 1,024, is meant for programs that
+    use ``select``."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = LIMIT_MAX if hard == resource.RLIM_INFINITY else min(hard, LIMIT_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:
-        with suppress(ValueError, OSError):  # macOS has another limit, below the one that it tells
+        with suppress(ValueError, OSError):  # macOS has a second limit, below the one that it reports
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def limit() -> int:
-    """How many this process may have open now."""
+    """Return the current limit on open files."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return LIMIT_MAX if soft == resource.RLIM_INFINITY else soft
 
@@ -47,10 +49,10 @@ def for_store(limit: int) -> int:
 
 
 def for_clients(limit: int, peers: int) -> int:
-    """Connections of clients, in a cluster with so many other nodes."""
+    """Return the maximum number of client connections in a cluster with `peers` other nodes."""
     return max(limit - for_store(limit) - BESIDE - ITSELF - for_peers(peers), CLIENTS_MIN)
 
 
 def for_peers(peers: int) -> int:
-    """Connections with so many other nodes, and with one that is about to join."""
+    """Return the maximum number of connections with `peers` other nodes and one that is about to join."""
     return (peers + 1) * EACH_PEER

@@ -1,4 +1,4 @@
-"""The data directory: who owns it, what lies in it, who has it open.
+"""Creates, checks and locks a node's data directory.
 
 ::
 
@@ -33,7 +33,7 @@ DATABASE = "db"
 _OURS = frozenset({MARKER, MARKER + ".new", DATABASE, *audit.files()})
 _IGNORED = frozenset({"lost+found"})
 INNER = "data"
-"""Directory of our own inside one that is not."""
+"""The name of the node's own subdirectory inside a directory that another user owns."""
 
 _log = structlog.get_logger(__name__)
 
@@ -41,11 +41,11 @@ _log = structlog.get_logger(__name__)
 class DataDirectory:
     """A directory that was checked and is locked by this process until ``release``.
 
-    ``path`` is where the files are: what was named, or the directory of our own inside it.
+    ``path`` is where the files are: the configured directory, or the node's own subdirectory of it.
     """
 
     def __init__(self, path: Path, *, create: bool = True) -> None:
-        """Make the directory where there is none, and check it; or only lock it. Raises StorageRefused."""
+        """Lock the directory. With `create`, also create it if necessary and check it. Raises StorageRefused."""
         self.path = path
         try:
             if create:
@@ -109,13 +109,13 @@ class DataDirectory:
             _let_us_in(path)
 
     def problems(self) -> Iterator[str]:
-        """What is wrong with this directory, each with what to do."""
+        """Yield the problems of this directory, each with advice on how to fix it."""
         yield from self._dangers()
         if self._names() and self._mode & 0o077:
             yield f"{self.path} is open to other users: chmod 700 it, or start the node, which does so"
 
     def _dangers(self) -> Iterator[str]:
-        """Why a node must not work in this directory."""
+        """Yield the reasons why a node must not use this directory."""
         status, names = os.fstat(self._descriptor), self._names()
         is_foreign = status.st_uid != os.geteuid()
         if strange := sorted(names - _OURS - ({INNER} if is_foreign else set())):
@@ -141,11 +141,11 @@ class DataDirectory:
                     return
 
     def _close_to_others(self) -> None:
-        """Take back what others were given. Some file systems keep no modes: there, the mount decides."""
+        """Set the mode to 0700. On file systems without modes, the mount options decide."""
         before = self._mode
         if before == 0o700:
             return
-        with suppress(OSError):  # the mode tells what came of it
+        with suppress(OSError):  # the resulting mode is logged below
             os.fchmod(self._descriptor, 0o700)
         if before & 0o077 and self._names():
             _log.warning(
@@ -156,7 +156,7 @@ class DataDirectory:
             )
 
     def _content(self) -> Iterator[Path]:
-        """All files and directories, those that hold others first."""
+        """Yield all files and directories, parents first."""
         for name in sorted(self._names()):
             yield self.path / name
         if self.database.is_dir() and not self.database.is_symlink():
@@ -183,7 +183,7 @@ def _make(path: Path) -> None:
 
 
 def _place(path: Path) -> Path:
-    """Where the files of a node are that was told to use `path`."""
+    """Return the directory that holds the files of a node configured with `path`."""
     if any(os.path.lexists(path / name) for name in _OURS) or path.is_symlink() or not path.is_dir():
         return path
     inner = path / INNER
@@ -203,13 +203,14 @@ def _owner(path: Path) -> int:
 
 
 def _may_write(path: Path) -> bool:
-    """Whether this user is meant to. Root always can: where only the owner may, root was started by mistake."""
+    """Return whether this user is meant to write to `path`. Root always can, but if only the owner may write, running
+    as root is a mistake."""
     is_shared = os.lstat(path).st_mode & 0o022
     return os.access(path, os.W_OK | os.X_OK, effective_ids=True) and bool(is_shared or os.geteuid())
 
 
 def _let_us_in(path: Path) -> None:
-    """Give the owner back what the owner needs, if that is this user."""
+    """Restore the owner's permissions on `path`, if this user owns it."""
     try:
         status = os.lstat(path)
     except FileNotFoundError:

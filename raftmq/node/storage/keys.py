@@ -9,7 +9,7 @@ generation of a replica is one contiguous range in each family it has rows in::
     times    generation u64, second u64         first offset that was appended in that second, u64
     raft     group u64                          ReplicaRow, protobuf
     state    generation u64, kind u8, key       derived state, opaque
-    held     generation u64, key                rows of records that outlive the log (records/base.py)
+    held     generation u64, key                rows of the compacted segment (records/base.py)
     node     name                               rows of the node itself, opaque
 
 A generation lies in 0 .. 2**63 - 1, so that the one after it is a number too: it ends the range.
@@ -56,7 +56,7 @@ def pair_key(generation: Generation, number: int) -> bytes:
 
 
 def pair_number(key: bytes, generation: Generation) -> int:
-    """The number of a pair key. Raises StorageError where the key is none, or of another generation."""
+    """Return the number in a pair key. Raises StorageError if the key is malformed or of another generation."""
     if len(key) != _PAIR.size:
         raise StorageError(f"a key has {_PAIR.size} bytes, this one {len(key)}: {key.hex()}")
     found, number = _PAIR.unpack(key)
@@ -104,7 +104,7 @@ def state_range(generation: Generation, kind: StateKind) -> tuple[bytes, bytes]:
 
 
 def state_suffix(key: bytes, generation: Generation, kind: StateKind) -> bytes:
-    """What follows generation and kind in a ``state`` key. Raises StorageError where those two differ."""
+    """Return what follows the generation and kind in a ``state`` key. Raises StorageError if either differs."""
     prefix = _STATE.pack(generation, kind)
     if not key.startswith(prefix):
         raise StorageError(f"a scan of generation {generation}, kind {kind} came upon {key.hex()}")

@@ -1,17 +1,16 @@
-"""The tail marker: a small file beside the database that says how much of it was synced.
+"""The tail marker: a small file beside the database that records how much of it was synced.
 
-RocksDB cannot tell a log that ends from a log that was cut: a write-ahead log with a flipped bit in its middle, or
-cut at a record's border, or gone, opens without an error, and synced writes are missing. A voter that lost such
-writes may vote committed entries away. So the number of the last synced write is kept in a second place and
-compared at open.
+RocksDB cannot tell a log that ends from a log that was cut: a write-ahead log with a flipped bit in its middle, or cut
+at a record's border, or gone, opens without an error, and synced writes are missing. A voter that lost such writes may
+vote committed entries away. So the number of the last synced write is kept in a second place and compared at open.
 
 The file has two slots of 4 KiB, used in turn, so that a torn write leaves the other. A slot, big-endian::
 
     magic "RMQM", format u16, store u64, boot count u64, sequence u64, term u64, groups u64, CRC-32C u32
 
-*Sequence* is a floor: every write up to it was durable before it was noted, so a database below it has lost
-something, whatever instant the crash chose. *Term* and *groups* are ceilings: they are made durable before the
-writes that need them, so that what is known of lost votes covers the lost votes too.
+*Sequence* is a floor: every write up to it was durable before it was recorded, so a database below it has lost
+something, whenever the crash happened. *Term* and *groups* are ceilings: they are made durable before the writes that
+need them, so that they also cover any votes that are lost.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ _FORMAT = 1
 
 
 class MarkerLost(Exception):
-    """There is no marker that can be read. The text says why."""
+    """The tail marker is missing or unreadable. The message says why."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
 class MarkerRecord:
-    """What a slot says. Marks of one disk are ordered: a later one is greater.
+    """The content of one slot, called a mark. The marks of one disk are ordered, and a later one compares greater.
 
     ``groups`` is one more than the highest group that ever had a replica here (0: none had).
     """
@@ -49,7 +48,7 @@ class MarkerRecord:
     groups: int
 
     def covers(self, term: Term, groups: int) -> bool:
-        """True where the ceilings need not be raised."""
+        """Return whether the ceilings are already at least `term` and `groups`."""
         return term <= self.term and groups <= self.groups
 
     @property
@@ -63,7 +62,7 @@ def encode_mark(store: StoreId, mark: MarkerRecord) -> bytes:
 
 
 def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
-    """Raises MarkerLost where `slot` does not start with a whole mark."""
+    """Decode a slot. Raises MarkerLost if it does not start with an intact mark."""
     if len(slot) < _SLOT.size + _CRC.size:
         raise MarkerLost(f"a slot of {len(slot)} bytes is too short")
     body = slot[: _SLOT.size]
@@ -76,7 +75,7 @@ def decode_mark(slot: bytes) -> tuple[StoreId, MarkerRecord]:
 
 
 def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
-    """The newest mark in the file. Raises MarkerLost where there is none, OSError where something ran out."""
+    """Return the newest mark in the file. Raises MarkerLost if there is none, and OSError if a resource ran out."""
     try:
         content = path.read_bytes()
     except OSError as error:
@@ -99,10 +98,10 @@ def read_marker(path: Path) -> tuple[StoreId, MarkerRecord]:
 
 
 class Marker:
-    """The open file. ``note`` writes without sync, ``settle`` makes the note durable.
+    """The open marker file. ``note`` writes a mark without syncing, and ``settle`` makes it durable.
 
-    Invariant: at most one slot is not durable, and ``note`` only ever writes to that one; the other holds the
-    newest durable mark.
+    Invariant: at most one slot is not durable, and ``note`` only ever writes to that one; the other holds the newest
+    durable mark.
     """
 
     def __init__(self, path: Path, store: StoreId, mark: MarkerRecord) -> None:
@@ -131,7 +130,7 @@ class Marker:
         self._pending = True
 
     def settle(self) -> None:
-        """Make what was noted durable; nothing to do where it is. Raises OSError."""
+        """Make the last mark durable, unless it already is. Raises OSError."""
         if not self._pending:
             return
         os.fdatasync(self._descriptor)

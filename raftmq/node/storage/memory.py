@@ -1,11 +1,11 @@
-"""``MemoryStore``: ``interfaces.Store`` without a disk, for simulation: deterministic, fast, and it can lose things.
+"""A fast, deterministic in-memory ``interfaces.Store`` for the simulator, with fault injection.
 
-What a power cut does is decided by the caller: ``crash`` throws away what was not synced, except for a prefix of
-whole batches that the operating system may have written already, and on request also synced batches (a disk that
-lied, a log that was cut). ``reopen`` is the next start of the process. Identity, boot count, marker and suspicion
-work as in RocksStore, through the same code.
+What a power cut does is decided by the caller: ``crash`` throws away what was not synced, except for a prefix of whole
+batches that the operating system may have written already, and on request also synced batches (a disk that lied, a log
+that was cut). ``reopen`` is the next start of the process. Identity, boot count, marker and suspicion work as in
+RocksStore, through the same code.
 
-The state is an image plus a journal of the batches after it; ``_image`` is what reads see, ``_base`` lags behind by
+The state is an image plus a journal of the batches after it; ``_image`` is what reads see, ``Disk.base`` lags behind by
 the journal. Entries are immutable and shared, so that both together cost little more than one.
 """
 
@@ -95,7 +95,7 @@ class HeldRows:
 
     values: dict[bytes, bytes] = field(default_factory=dict)
     keys: list[bytes] = field(default_factory=list)
-    """Sorted."""
+    """The keys in sorted order."""
 
     def copy(self) -> HeldRows:
         return HeldRows(self.values.copy(), self.keys.copy())
@@ -174,12 +174,13 @@ NOTHING_HELD = HeldRows()
 
 
 _KEPT_SYNCED = 64
-"""How many synced batches can be lost at most by ``crash``: older ones are folded into the base."""
+"""Maximum number of synced batches that ``crash`` can lose. Older ones are merged into the base image."""
 
 
 @dataclass(slots=True)
 class Disk:
-    """What outlives a process. ``journal[:synced]`` is durable; ``sequence`` counts every batch ever written."""
+    """The simulated disk, which outlives a process. ``journal[:synced]`` is durable, and ``sequence`` counts all
+    batches ever written."""
 
     base: Image
     mark: MarkerRecord
@@ -189,7 +190,7 @@ class Disk:
     damaged: set[tuple[Generation, LogIndex]] = field(default_factory=set)
 
     def copy(self) -> Disk:
-        """Of what is durable."""
+        """Return a copy of the durable part."""
         sequence = self.sequence - (len(self.journal) - self.synced)
         journal = self.journal[: self.synced]
         return replace(self, base=self.base.copy(), journal=journal, sequence=sequence, damaged=set(self.damaged))
@@ -204,7 +205,7 @@ class Disk:
 
 
 class MemoryStore:
-    """``interfaces.Store`` as one process sees a simulated disk. Not for threads."""
+    """One process's ``interfaces.Store`` on a simulated disk. It is not thread-safe."""
 
     def __init__(self, *, node: NodeId, store_id: StoreId) -> None:
         """An empty disk, opened for the first time. `store_id` comes from the caller's seed."""
@@ -221,14 +222,14 @@ class MemoryStore:
         self._stall_next = self._fail_write_next = self._fail_sync_next = False
         self._flip: int | None = None
         self.corrupted = 0
-        """How many reads of this process were given something else than what had been written."""
+        """Number of this process's reads that returned corrupted data."""
         self._pending: MarkerRecord | None = None
         self._boot(self._image.disk)
 
     def _boot(self, before: DiskIdentity) -> None:
         mark = self._disk.mark
         self.suspect_reason = loss(mark, before.boot_count, self._disk.sequence)
-        """Why this disk was found suspect at this open, for people; None: it was not."""
+        """A readable reason why this open found the disk suspect, or None."""
         disk = replace(before, boot_count=next_boot(mark, before.boot_count))
         ops: list[WriteOp | DiskIdentity] = []
         if self.suspect_reason is not None:
@@ -257,35 +258,36 @@ class MemoryStore:
         self._fail_sync_next = True
 
     def corrupt_next_read(self, bit: int | None) -> None:
-        """Of the next entries or batches that are read, one comes with this bit of it flipped. None: none does."""
+        """Flip this bit in one of the entries or batches of the next read. None cancels the fault."""
         self._flip = bit
 
     def damage(self, generation: Generation, index: LogIndex) -> None:
-        """From now on this entry cannot be read any more."""
+        """Make this entry permanently unreadable."""
         self._disk.damaged.add((generation, index))
 
     def put_back(self, copy: Disk) -> None:
-        """The disk is an older copy of itself. The store is dead afterwards; ``reopen`` goes on with the copy."""
+        """Replace the disk with an older copy. The store is dead afterwards, and ``reopen`` continues with the copy."""
         self._disk = copy
         self._failure = "the disk was put back from a copy"
 
     @property
     def disk(self) -> Disk:
-        """What outlives the process: for those who only watch, or copy it."""
+        """The simulated disk, for observers and for copying."""
         return self._disk
 
     def kill(self) -> None:
-        """The process dies, the machine stays up: what was written is there, synced or not."""
+        """Simulate the death of the process but not the machine: all writes survive, synced or not."""
         self._failure = "the process was killed"
 
     def crash(self, rng: Random | None = None, *, lose_synced: int = 0, torn: int | None = None) -> None:
-        """Power is cut: unsynced batches are lost, but for a prefix that `rng` chooses (None: all are lost).
+        """Simulate a power cut: unsynced batches are lost, except for a prefix that `rng` chooses. Without `rng` all
+        are lost.
 
-        `torn`: the number of an unsynced batch, counted around, that was being written: a batch is there whole or not
-        at all, so that it is lost, and everything after it.
+        `torn` selects the unsynced batch that was being written, modulo their number. Batches are atomic, so it is lost
+        with all later ones. With `lose_synced`, the disk also loses up to that number of the newest synced batches (64
+        at most), and everything after them.
 
-        `lose_synced`: the disk also loses up to so many of the newest synced batches (the last 64 at most), and
-        then everything after them. The store is dead afterwards; ``reopen`` goes on with what is left.
+        The store is dead afterwards, and ``reopen`` continues with what is left.
         """
         disk = self._disk
         kept = disk.synced
@@ -312,7 +314,7 @@ class MemoryStore:
 
     @property
     def unmarked(self) -> int:
-        """Synced batches that are newer than the tail marker: the loss of so few cannot be noticed."""
+        """Number of synced batches that are newer than the tail marker. Their loss cannot be detected."""
         disk = self._disk
         return disk.sequence - (len(disk.journal) - disk.synced) - disk.mark.sequence
 
@@ -383,17 +385,17 @@ class MemoryStore:
 
     @property
     def has_failed(self) -> bool:
-        """Nothing can be read or written any more: its process has to end."""
+        """Whether the store can no longer be read or written, so that its process must end."""
         return self._failure is not None
 
     def peek(self, generation: Generation, index: LogIndex) -> LogEntry:
-        """The entry at `index` as it was written: for those who only watch, whom no fault of the disk concerns."""
+        """Return the entry at `index` as it was written, bypassing all injected faults."""
         log = self._log(generation)
         return log.entries[log.position(index)]
 
     def _as_read(self, generation: Generation, entries: list[LogEntry]) -> list[LogEntry]:
-        """What the disk gives back: what was written, unless a bit was asked to be flipped. Raises StorageError where
-        that is noticed."""
+        """Return `entries` with the injected bit flip, if one is pending. Raises StorageError if a checksum detects
+        it."""
         if self._flip is None or not entries:
             return entries
         flip, self._flip = self._flip, None
@@ -445,13 +447,13 @@ class MemoryStore:
                     self._groups = max(self._groups, row.group + 1)
                 case PutEntries(generation, entries) if entries:
                     self._term = max(self._term, entries[-1].term)
-                    if self._disk.damaged:  # of what was there before; a disk that lost its rows counts anew
+                    if self._disk.damaged:  # the damage was to earlier entries at these indexes
                         self._disk.damaged.difference_update((generation, entry.index) for entry in entries)
         if self._fail_write_next:
             self._fail("a write failed")
 
     def sync(self) -> None:
-        """The marker of the sync before becomes durable with it."""
+        """Make all writes durable, together with the mark of the previous sync."""
         self._check()
         mark = self._disk.mark
         if not mark.covers(self._term, self._groups):

@@ -1,14 +1,14 @@
-"""Opening a data directory: whose is it, is it whole, and the boot count.
+"""Opens a data directory: verifies its owner and its integrity, and raises the boot count.
 
-First open of an empty directory: a marker of boot 0 that holds a fresh store id, then the database, then the
-identity row in it, then a marker of boot 1. Each step is durable before the next, so after a crash at any point the
-next open goes on where this one stopped; and from the first step on, a missing marker or database is a loss, not an
-empty directory.
+The first open of an empty directory writes a marker for boot 0 with a fresh store id, then the database, then its
+identity row, and then a marker for boot 1. Each step is durable before the next, so after a crash at any point the next
+open resumes where this one stopped. From the first step on, a missing marker or database means data loss, not an empty
+directory.
 
-Every open raises the boot count in the identity row, and flushes that row out of the write-ahead log: losing the log
-must not lose the name. What happens when the disk turns out to have lost synced writes is described in suspicion.py.
+Every open raises the boot count in the identity row, and flushes that row out of the write-ahead log, so that losing
+the log cannot lose the identity. suspicion.py describes what happens if the disk has lost synced writes.
 
-``found`` prepares an empty directory with a given store id; otherwise the first open draws one.
+``found`` prepares an empty directory with a given store id. Otherwise the first open picks a random one.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from raftmq.node.storage.rows import (
 from raftmq.node.storage.suspicion import first_mark, loss, next_boot, suspect
 
 FOUNDING = MarkerRecord(BootCount(0), 0, Term(0), 0)
-"""Mark of a directory in which no open has come to its end yet."""
+"""The mark of a directory whose first open has not completed."""
 
 _START_OVER = (
     "Move the directory away: the node then starts with an empty disk, as a new store that has to be admitted anew"
@@ -46,7 +46,7 @@ _START_OVER = (
 
 @frozen
 class OpenedDirectory:
-    """A directory in use. ``suspect_reason`` None: nothing is missing."""
+    """An open data directory. ``suspect_reason`` is None if no synced writes are missing."""
 
     database: Database
     marker: Marker
@@ -56,7 +56,7 @@ class OpenedDirectory:
 
 @frozen
 class _Found:
-    """What the marker file said. ``mark`` None: nothing, because of ``problem``."""
+    """The content of the marker file. If ``mark`` is None, ``problem`` says why."""
 
     store_id: StoreId
     mark: MarkerRecord | None
@@ -64,7 +64,8 @@ class _Found:
 
 
 def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning) -> OpenedDirectory:
-    """Raises StorageRefused, StorageError or OSError; then nothing is left open."""
+    """Open the database and the marker. Raises StorageRefused, StorageError or OSError, and then leaves nothing
+    open."""
     found = _find(directory)
     founding = found.mark == FOUNDING
     database = Database(directory.database, tuning, create=founding)
@@ -77,7 +78,7 @@ def open_disk(directory: DataDirectory, node: NodeId, tuning: Tuning) -> OpenedD
 
 
 def read_replicas(database: Database) -> list[ReplicaRow]:
-    """Every row of ``raft``, by group. Raises StorageError, which names the group where one is known."""
+    """Return every row of ``raft``, by group. Raises StorageError, which names the group if it is known."""
     rows = []
     with database.scan(Family.RAFT, b"", b"\xff" * 9) as cursor:
         for key, value in cursor:
@@ -108,7 +109,7 @@ def _find(directory: DataDirectory) -> _Found:
 
 
 def _identify(database: Database, directory: DataDirectory, node: NodeId, found: _Found) -> DiskIdentity:
-    """The identity row as the last open left it; boot count 0 where this is the first."""
+    """Return the identity row as the last open left it. On the first open its boot count is 0."""
     value = database.get(Family.NODE, IDENTITY_KEY)
     if value is None:
         if found.mark != FOUNDING:
@@ -126,8 +127,8 @@ def _identify(database: Database, directory: DataDirectory, node: NodeId, found:
 
 
 def _promises(database: Database, directory: DataDirectory, disk: DiskIdentity) -> list[ReplicaRow]:
-    """Every row of ``raft``. Raises StorageRefused where one cannot be read: see replica/recovery.py for why that is
-    not mended like other damage."""
+    """Return every row of ``raft``. Raises StorageRefused if one cannot be read; replica/recovery.py explains why that
+    cannot be repaired like other damage."""
     try:
         return read_replicas(database)
     except UnknownFormat:
@@ -152,7 +153,7 @@ def suspect_all(database: Database, term: Term, boot_count: BootCount, rows: dic
 
 
 def _write(database: Database, replicas: Iterable[ReplicaRow], node: dict[bytes, bytes]) -> None:
-    """All in one batch, durably; `node`: rows of the ``node`` family."""
+    """Write replica rows and `node` family rows durably, in one batch."""
     batch = database.batch()
     for row in replicas:
         batch.put(Family.RAFT, group_key(row.group), encode_replica(row))
@@ -180,10 +181,10 @@ def _boot(database: Database, directory: DataDirectory, before: DiskIdentity, fo
 
 
 def found(path: Path, store_id: StoreId) -> None:
-    """Make `path` what the first open leaves after its first step (``opening.py``): the next one goes on from there.
+    """Perform the first step of a first open on `path`, with a given store id. The next open continues from there.
 
-    The id must be one that no disk ever had: votes and acknowledgements are counted by it. Raises StorageRefused where
-    the directory cannot be used or holds something, and OSError.
+    No other disk may ever have had this id, because votes and acknowledgements are counted by it. Raises StorageRefused
+    if the directory is unusable or not empty, and OSError.
     """
     directory = DataDirectory(path)
     try:

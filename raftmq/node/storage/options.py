@@ -1,4 +1,4 @@
-"""How RocksDB is set up. Each value has its reason beside it; they were chosen by measuring, not by taste."""
+"""The RocksDB options. The values were chosen by measurement, and each has its reason beside it."""
 
 from __future__ import annotations
 
@@ -21,21 +21,22 @@ from raftmq.node.storage.keys import Family
 
 MIB = 1 << 20
 _PRESET = Path(__file__).parent / "rocksdb"
-"""An options file, for what the binding cannot set: names and sizes of synced write-ahead logs are kept, and
-looked for at every open. Without that, what stood in one of several may be gone unnoticed, votes among it."""
+"""An options file for what the binding cannot set: RocksDB tracks the names and sizes of synced write-ahead logs, and
+verifies them at every open. Without that, the content of one of several logs, including votes, could be lost unnoticed.
+"""
 
 
 @frozen
 class Tuning:
-    """Sizes in bytes. Tests make them small; nothing else should change them."""
+    """RocksDB's sizes, in bytes. Tests make them small, and nothing else should change them."""
 
     data_memtable: int = 64 * MIB
-    """Of ``log`` and ``payload``. Larger ones were not faster and made a restart slower."""
+    """Memtable size of ``log`` and ``payload``. Larger ones were not faster and made a restart slower."""
     data_memtables: int = 4
-    """So that a slow flush does not stall writes."""
+    """Number of such memtables. There are several so that a slow flush does not stall writes."""
     small_memtable: int = 16 * MIB
     block_cache: int = 32 * MIB
-    """Of each family, for what was read from its files: RocksDB's own default."""
+    """Block cache size per family. This is RocksDB's default."""
     wal_total: int = 256 * MIB
     """Memtables of small families never fill and would pin every write-ahead log: a restart after a crash
     would then replay gigabytes."""
@@ -47,8 +48,8 @@ class Tuning:
 
     @classmethod
     def of(cls, capacity: int) -> Tuning:
-        """For a file system of so many bytes. On one below 4 GiB less is kept in memory and in write-ahead logs, which
-        would else take up most of it, and leave no room to delete."""
+        """Return the tuning for a file system of `capacity` bytes. Below 4 GiB, memtables and write-ahead logs are
+        smaller, because they would otherwise take most of it and leave no space for deleting."""
         full = cls()
         return cls(
             data_memtable=min(full.data_memtable, max(MIB, capacity // 64)),
@@ -58,7 +59,7 @@ class Tuning:
 
 
 def database_options(tuning: Tuning, *, create: bool, whole: bool = False) -> Options:
-    """Options of the database as a whole. `whole`: a write-ahead log that ends with half a record is refused."""
+    """Return the database-wide options. With `whole`, a write-ahead log that ends in a partial record is rejected."""
     options, _ = Options.load_latest(str(_PRESET))
     if whole:
         options.set_wal_recovery_mode(DBRecoveryMode.absolute_consistency())
@@ -67,7 +68,7 @@ def database_options(tuning: Tuning, *, create: bool, whole: bool = False) -> Op
     options.set_max_total_wal_size(tuning.wal_total)
     # By default no file is ever closed again, and there are some 15 to 30 for each GB. RocksDB deducts ten for itself.
     options.set_max_open_files(descriptors.for_store(descriptors.limit()) + 10)
-    # RocksDB's own diary, not the write-ahead log.
+    # This is RocksDB's info log, not the write-ahead log.
     options.set_keep_log_file_num(4)
     options.set_max_log_file_size(8 * MIB)
     return options
@@ -97,15 +98,15 @@ def _family(family: Family, tuning: Tuning, cache: Cache) -> Options:
 
 
 def forced() -> CompactOptions:
-    """To rewrite the lowest level too: only then are values of old blob files moved."""
+    """Return options that also rewrite the lowest level. Only then are values moved out of old blob files."""
     options = CompactOptions()
     options.set_bottommost_level_compaction(BottommostLevelCompaction.force())
     return options
 
 
 def write_options() -> WriteOptions:
-    """Never ``sync``: that would hold the GIL for the whole fsync. A stall is to be an error, not a wait (with the
-    GIL held)."""
+    """Return the write options. They never set ``sync``, which would hold the GIL for the whole fsync. A stall raises
+    an error instead of waiting with the GIL held."""
     options = WriteOptions()
     options.sync = False
     options.no_slowdown = True

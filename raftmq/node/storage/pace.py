@@ -1,11 +1,12 @@
-"""How soon RocksDB may be asked again while it slows writes down because its compactions are behind.
+"""Paces write attempts while RocksDB throttles writes because its compactions are behind.
 
-It lets so many bytes a second through. A write that comes too early is refused, and put off further: a writer that asks
-every few milliseconds is never let in (``WriteController::GetDelay`` in db/write_controller.cc). Each question is
-charged with the size of the batch before it, taken or not (``last_batch_group_size_`` in db/db_impl/db_impl_write.cc).
+RocksDB then admits a certain number of bytes per second. A write that comes too early is rejected and delays the next
+one further, so a writer that retries every few milliseconds is never admitted (``WriteController::GetDelay`` in
+db/write_controller.cc). Each attempt is charged the size of the previous batch, accepted or not
+(``last_batch_group_size_`` in db/db_impl/db_impl_write.cc).
 
-    taken     the next question may come when this batch has been let through
-    refused   when the one before it and this one would have been
+    accepted   the next attempt waits for as long as this batch takes at that rate
+    rejected   it waits for as long as the previous batch and this one would take
 """
 
 from __future__ import annotations
@@ -14,33 +15,34 @@ import time
 from collections.abc import Callable
 
 _REFILL_S = 0.001
-"""RocksDB counts in steps of this."""
+"""The interval at which RocksDB refills its write budget."""
 
 
 class Pace:
-    """``rate``: the bytes a second that RocksDB lets through now; 0 while it holds nothing back."""
+    """Computes the wait before the next write attempt. ``rate`` returns RocksDB's current limit in bytes per second, or
+    0 if it is not throttling."""
 
     def __init__(self, rate: Callable[[], int], clock: Callable[[], float] = time.monotonic) -> None:
         self._rate = rate
         self._clock = clock
         self._size = 0
-        """Of the last batch that RocksDB was asked to take."""
+        """The size of the last attempted batch."""
         self._owed = 0
-        """Bytes that must have been let through, since then, before the next question; 0: ask at once."""
+        """Bytes' worth of time to wait after `_since` before the next attempt. 0 means no wait."""
         self._since = 0.0
 
     def taken(self, size: int) -> None:
-        """RocksDB took a batch of so many bytes."""
+        """Record that RocksDB accepted a batch of `size` bytes."""
         self._size = size
         self._owe(size if self._owed else 0)
 
     def refused(self, size: int) -> None:
-        """RocksDB refused one."""
+        """Record that RocksDB rejected a batch of `size` bytes."""
         self._owe(self._size + size)
         self._size = size
 
     def wait_s(self) -> float:
-        """How long to ask nothing; 0: no longer."""
+        """Return the seconds to wait before the next attempt."""
         if not self._owed:
             return 0.0
         rate = self._rate()

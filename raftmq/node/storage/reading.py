@@ -1,4 +1,4 @@
-"""Reads out of RocksDB: each returns what it promises, whole and checked, or raises StorageError."""
+"""Reads logs and state from RocksDB. Every read returns complete, verified data or raises StorageError."""
 
 from __future__ import annotations
 
@@ -29,8 +29,8 @@ T = TypeVar("T")
 
 
 class StoredLogs:
-    """The part of ``interfaces.Store`` that reads logs and derived state. From any thread; an iterator yields what
-    there was when it was asked for, not at its first step. ``interfaces.Store.held`` names the one exception."""
+    """The part of ``interfaces.Store`` that reads logs and derived state, from any thread. An iterator yields the data
+    as of its creation, not as of its first step. ``interfaces.Store.held`` describes the one exception."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -53,7 +53,7 @@ class StoredLogs:
         return self._database.get_all(Family.HELD, [held_key(generation, key) for key in keys])
 
     def _released(self, cursor: Cursor, found: Iterator[T]) -> Iterator[T]:
-        """`found`, which come from `cursor`. It is let go at their end."""
+        """Yield from `found`, and release `cursor` at the end."""
         try:
             yield from found
         finally:
@@ -118,7 +118,7 @@ class StoredLogs:
         """First offset of the first batch whose stamp is `wall_ms` or later.
 
         The time index leads to the second in question, or, where its row was trimmed away with the first batches of
-        that second, to the log's first batch: no more than one second's rows are looked at.
+        that second, to the log's first batch: no more than one second's rows are scanned.
         """
         low, high = generation_range(generation)
         until = pair_key(generation, wall_ms // TIME_BUCKET_MS + 1)

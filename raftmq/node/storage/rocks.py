@@ -29,9 +29,9 @@ from raftmq.node.storage.reading import StoredLogs
 from raftmq.node.storage.shortage import ROOM_BYTES, capacity, free_bytes, is_shortage, storage_error
 
 SETTLE_EVERY_S = 0.05
-"""How far the marker on disk may lag behind the log while there is work; without work ``settle`` is called for it."""
+"""How far the durable marker may lag behind the log under load. When idle, the driver calls ``settle``."""
 _WORTH_FILES_BYTES = 2 * 1024 * 1024
-"""Tables that are all but empty count for one MB."""
+"""Memtables below this size are not worth flushing. Nearly empty ones already count as one MB."""
 
 
 class RocksStore(StoredLogs):
@@ -42,9 +42,9 @@ class RocksStore(StoredLogs):
     """
 
     def __init__(self, path: str | Path, *, node: NodeId, tuning: Tuning | None = None) -> None:
-        """Open the directory, or make it. `node`: who this process is; the directory remembers it.
+        """Open or create the directory. `node` is this process's node id, which the directory remembers.
 
-        Raises StorageRefused, or StorageExhausted where that may be over by itself, with a text that says what to do.
+        Raises StorageRefused, or StorageExhausted if the cause may be temporary. The message says what to do.
         """
         self._directory = DataDirectory(Path(path))
         opened = self._open(node, tuning or Tuning.of(capacity(self._directory.path)))
@@ -58,14 +58,14 @@ class RocksStore(StoredLogs):
         }
         self._term, self._groups = opened.marker.mark.term, opened.marker.mark.groups
         self.suspect_reason = opened.suspect_reason
-        """Why this disk was found suspect at this open, for people; None: it was not."""
+        """A readable reason why this open found the disk suspect, or None."""
         self.identity = StoreIdentity(
             opened.disk.store_id, opened.disk.boot_count, opened.suspect_reason is not None, opened.disk.lost
         )
 
     def _open(self, node: NodeId, tuning: Tuning) -> OpenedDirectory:
         try:
-            # To open a database is to write, and each attempt would leave its traces.
+            # Opening a database writes files, and each failed attempt would leave some behind.
             if free_bytes(self._directory.path) < ROOM_BYTES:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             return open_disk(self._directory, node, tuning)
@@ -106,14 +106,14 @@ class RocksStore(StoredLogs):
         self._groups = max(self._groups, builder.groups)
 
     def sync(self) -> None:
-        """The marker is made durable at most once in ``SETTLE_EVERY_S``: it is a second file, and its sync would stand
-        in the way of every acknowledgement. Ceilings are the exception; see the README."""
+        """Make all writes durable. The marker is synced at most once per ``SETTLE_EVERY_S``, because syncing a second
+        file would delay every acknowledgement. Raised ceilings are the exception; see the README."""
         sequence = self._database.sequence
         if sequence == self._marker.mark.sequence:
             self.settle()
             return
         if not self._marker.mark.covers(self._term, self._groups):
-            # Ceilings first: a vote in this term, or in this group, may be answered as soon as the sync is done.
+            # Ceilings first: a vote in this term, or in this group, may be sent as soon as the sync is done.
             self._note(self._marker.mark.sequence)
             self.settle()
         elif time.monotonic() - self._settled_at >= SETTLE_EVERY_S:
@@ -134,32 +134,35 @@ class RocksStore(StoredLogs):
 
     @property
     def unflushed_bytes(self) -> int:
-        """What is in memory until it is written to files. Raises StorageError."""
+        """The size of the memtables. Raises StorageError."""
         return self._database.unflushed_bytes
 
     @property
     def memory_bytes(self) -> int:
-        """What `give_back` would free. Raises StorageError."""
+        """The memory that `give_back` would free. Raises StorageError."""
         return self._database.unflushed_bytes + self._database.cached_bytes
 
     def give_back(self) -> None:
-        """Forget what was read, and `flush` unless that would make files of next to nothing. Raises as it does."""
+        """Empty the block caches, and `flush` unless that would create tiny files. Raises the same errors as
+        `flush`."""
         self._database.empty_caches()
         if self._database.unflushed_bytes > _WORTH_FILES_BYTES:
             self.flush()
 
     def flush(self) -> None:
-        """Write to files what is in memory for them. Takes up to seconds, on a thread of its own, beside reads and
-        writes. Raises StorageError, or StorageExhausted where there is no room."""
+        """Flush the memtables to files. This can take seconds, and runs on its own thread beside reads and writes.
+        Raises StorageError, or StorageExhausted if the disk has no space."""
         if free_bytes(self._directory.path) < self._database.unflushed_bytes + ROOM_BYTES:
             raise StorageExhausted("there is no room on the disk for what is in memory")
         for family in REPLICA_FAMILIES:
             self._database.flush(family)
 
     def reclaim(self, spare: int) -> None:
-        """Give the room of removed rows back to the file system. Takes seconds, on a thread of its own, beside reads
-        and writes; takes up to `spare` bytes more before it gives any. Raises StorageError, or StorageExhausted where
-        there is no room to make room: another time, then."""
+        """Return the space of deleted rows to the file system.
+
+        This takes seconds, runs on its own thread beside reads and writes, and uses up to `spare` more bytes before it
+        frees any. Raises StorageError, or StorageExhausted if there is not enough space to start; try again later then.
+        """
         if free_bytes(self._directory.path) < self._database.unflushed_bytes + ROOM_BYTES:
             raise StorageExhausted("what was deleted takes up room until there is enough to write what is in memory")
         for family in REPLICA_FAMILIES:

@@ -1,4 +1,4 @@
-"""Values on disk that are not log rows: what a replica and a disk know of themselves, and the offset index.
+"""Encodes the stored values other than log entries: replica rows, the disk's identity, and the offset index.
 
 Every decoder raises StorageError, and nothing else, on bytes that it did not write.
 """
@@ -29,7 +29,7 @@ from raftmq.node.interfaces import Anchor, LostTail, ReplicaRow, StorageError
 
 
 class UnknownFormat(StorageError):
-    """Whole, as far as can be told, and of a version that is not known here."""
+    """A row appears intact, but has a format version that this release does not know."""
 
 
 REPLICA_FORMAT = 1
@@ -125,7 +125,7 @@ def _memberships(message: storage_pb2.ReplicaRow) -> tuple[tuple[LogIndex, Membe
 
 
 def _membership(item: storage_pb2.IndexedMembership) -> Membership:
-    """A replica that came later knows no configuration before the first one of its log."""
+    """Decode a configuration. A replica that joined later knows none before the first one in its log."""
     if item.index == 0 and item.membership == peer_pb2.Membership():
         return Membership(frozenset())
     return membership_from_proto(item.membership)

@@ -1,6 +1,6 @@
-"""What can run out under a store, and how that differs from damage.
+"""Distinguishes exhausted resources (disk space, inodes, descriptors, memory) from damage.
 
-RocksDB passes the system's words on and not its numbers, so it is known by them.
+RocksDB passes on the system's error text but not its number, so errors are recognised by their text.
 """
 
 from __future__ import annotations
@@ -12,10 +12,10 @@ from pathlib import Path
 from raftmq.node.interfaces import StorageError, StorageExhausted, StorageStalled
 
 ROOM_BYTES = 1024 * 1024
-"""RocksDB is asked to write nothing while there is less room: a write that fails for it ends the process. Far below the
-mark at which records are refused (see replica/resources.py), so that this much is left for votes and metadata."""
+"""No write is attempted with less free space than this, because a write that fails ends the process. It is far below
+the watermark at which records are rejected (see replica/resources.py), so that space is left for votes and metadata."""
 ROOM_FILES = 8
-"""The same in inodes: any write may begin new files."""
+"""The corresponding number of inodes. Any write may create new files."""
 _PAUSE_S = 0.1
 
 _ADVICE = {
@@ -28,12 +28,12 @@ _ADVICE = {
 
 
 def is_shortage(error: BaseException) -> bool:
-    """Something has run out, and nothing is broken."""
+    """Return whether `error` means that a resource has run out and nothing is damaged."""
     return _advice(error) is not None
 
 
 def storage_error(what: str, error: Exception) -> StorageError | StorageExhausted:
-    """What became of `what`, as the exception that callers know."""
+    """Convert `error` to StorageExhausted or StorageError, with `what` as the start of its message."""
     advice = _advice(error)
     if advice is None:
         return StorageError(f"{what}: {error}")
@@ -46,7 +46,7 @@ def _advice(error: BaseException) -> str | None:
 
 
 def check_room(path: Path, size: int) -> None:
-    """Raise StorageStalled where `size` bytes more would not leave enough room for all else."""
+    """Raise StorageStalled if writing `size` bytes would leave less than ``ROOM_BYTES`` free."""
     if free_bytes(path) < size + ROOM_BYTES:
         raise StorageStalled(f"there is no room left on the file system of {path}", _PAUSE_S)
 
@@ -58,9 +58,9 @@ def capacity(path: Path) -> int:
 
 
 def free_bytes(path: Path) -> int:
-    """What a process without privileges may use; 0 where there are no inodes left for it. Raises OSError."""
+    """Return the bytes that an unprivileged process may use, or 0 if no inodes are left. Raises OSError."""
     system = os.statvfs(path)
-    # Without a number of inodes in all, the file system makes them as they are needed.
+    # A file system without a total number of inodes creates them on demand.
     if system.f_files and system.f_favail < ROOM_FILES:
         return 0
     return system.f_bavail * system.f_frsize

@@ -1,16 +1,16 @@
-"""Has this disk lost synced writes? The decision at open, and what follows from it, for every kind of store.
+"""Decides at open whether a disk has lost synced writes, and marks its replicas suspect if so. Both stores use it.
 
-The order at an open that finds a loss, and why each crash point is safe:
+An open that finds a loss takes these steps, and a crash at any point is safe:
 
-1. The verdict is made before anything is written, from the marker and the database as found.
+1. The decision is made before anything is written, from the marker and the database as found.
 2. One atomic batch marks every replica's row suspect, raises its term above every term in which this disk can have
    voted, clears its vote, raises the boot count, and remembers the loss in the identity row. A crash before it is
    durable leaves the database as found (or lets the whole batch survive): the next open starts over.
-3. The batch is synced. A crash now, before the marker is rewritten: the next open compares the database, which
-   has grown by the batch, with the old marker. If it is still below, it is judged suspect once more and the terms
-   rise again, which harms nothing. If it is not, no new suspicion is raised, and none is needed: the rows in the
-   database say suspect.
-4. Only then the marker is rewritten, with the lower sequence. Before step 3 that would have hidden the loss.
+3. The batch is synced. A crash now, before the marker is rewritten: the next open compares the database, which has
+   grown by the batch, with the old marker. If it is still below, it is judged suspect once more and the terms rise
+   again, which harms nothing. If it is not, no new suspicion is raised, and none is needed: the rows in the database
+   are already marked suspect.
+4. Only then is the marker rewritten, with the lower sequence. Before step 3 that would have hidden the loss.
 
 Rows stay suspect until the replica's owner writes ``suspect=False``; the loss in the identity row stays.
 """
@@ -29,11 +29,11 @@ from raftmq.node.storage.marker import MarkerRecord
 from raftmq.node.storage.rows import DiskIdentity
 
 UNKNOWN_GROUP = GroupId(GENERATION_MAX)
-"""Any group may have been lost: the marker that would name them is lost too."""
+"""Means that any group may have been lost, because the marker that would bound them is lost too."""
 
 
 def loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str | None:
-    """Why a database at `boot_count` and `sequence` has lost synced writes, or None where it has not."""
+    """Return why a database at `boot_count` and `sequence` has lost synced writes, or None if it has not."""
     if mark.boot_count > boot_count:
         return f"the tail marker was written in boot {mark.boot_count}, the database knows {boot_count} boots only"
     if mark.sequence > sequence:
@@ -43,7 +43,7 @@ def loss(mark: MarkerRecord, boot_count: BootCount, sequence: int) -> str | None
 
 @frozen
 class Suspicion:
-    """What has to be written, in one batch, before anything else."""
+    """The changes that record a loss. They must be written in one batch, before anything else."""
 
     rows: tuple[ReplicaRow, ...]
     lost: LostTail
@@ -52,8 +52,11 @@ class Suspicion:
 def suspect(
     rows: Sequence[ReplicaRow], mark: MarkerRecord | None, before: LostTail | None, known: Term = Term(0)
 ) -> Suspicion:
-    """Rows and memory of a loss. `mark` is None where no marker can be read, or it does not know; `before`: an earlier
-    loss; `known`: a term that this disk may have come to by what others say."""
+    """Return the suspect rows and the record of a loss.
+
+    `mark` is None if the marker is unreadable or knows nothing of this loss. `before` is an earlier loss, and `known`
+    is a term that other nodes report this disk may have reached.
+    """
     terms = [known, *(row.hard_state.term for row in rows)]
     groups = [row.group for row in rows]
     if before is not None:
@@ -71,7 +74,7 @@ def suspect(
 
 
 def next_boot(mark: MarkerRecord | None, boot_count: BootCount) -> BootCount:
-    """The boot count of this open: never one that was used before, even where the database forgot it."""
+    """Return the boot count of this open. It was never used before, even if the database has lost earlier ones."""
     return BootCount(max(boot_count, mark.boot_count if mark else 0) + 1)
 
 

@@ -1,14 +1,14 @@
-"""Is a stopped node's disk whole? Everything that is stored is read once and compared with everything it depends on.
+"""Verifies the disk of a stopped node. Everything stored is read once and compared with what it depends on.
 
-Nothing is repaired or changed. What is looked at:
+Nothing is repaired or changed. The checks cover:
 
-    the directory     whose it is, who may read it, what else lies in it
-    the tail marker   both slots; every write that it says was synced is there
+    the directory     its owner, its permissions, and foreign files
+    the tail marker   both slots, and that every write that it lists as synced is present
     the node          the identity row
     each replica      see ``verify_log``
     the rest          rows that belong to no replica
 
-A finding is an ERROR where something is lost or wrong, and a NOTE where a node would go on without loss.
+A finding is an ERROR if something is lost or wrong, and a NOTE if a node would continue without loss.
 """
 
 from __future__ import annotations
@@ -40,21 +40,25 @@ from raftmq.node.storage.verify_log import LogReport, check_replica
 
 
 class Severity(Enum):
+    """Whether a finding means that data is lost or wrong (ERROR), or is harmless (NOTE)."""
+
     ERROR = "error"
     NOTE = "note"
 
 
 @frozen
 class Finding:
+    """One problem or remark from verifying a data directory."""
+
     severity: Severity
     place: str
-    """What it is about: "directory", "marker", "database", "node", or "group N"."""
+    """The subject of the finding: "directory", "marker", "database", "node", or "group N"."""
     text: str
 
 
 @dataclass(slots=True)
 class Report:
-    """``identity`` None: it could not be read."""
+    """The result of verifying a data directory. ``identity`` is None if it could not be read."""
 
     directory: Path
     identity: DiskIdentity | None = None
@@ -73,8 +77,11 @@ class Report:
 
 
 def verify(path: Path) -> Report:
-    """Check the data directory of a node that does not run. Raises StorageRefused where there is nothing to check:
-    no such directory, not raftmq's, in use, of a version that is not known here, not to be read by this user."""
+    """Check the data directory of a stopped node.
+
+    Raises StorageRefused if it cannot be checked: it does not exist, is not raftmq's, is in use, has an unknown
+    version, or is not readable by this user.
+    """
     if not path.is_dir():
         raise StorageRefused(f"there is no directory {path}")
     directory = DataDirectory(path, create=False)
@@ -143,7 +150,7 @@ def _check_marker(directory: DataDirectory, database: Database, report: Report) 
 
 
 def _check_end(directory: DataDirectory, report: Report) -> None:
-    """Last, so that the database is not open twice."""
+    """Check the end of the write-ahead log. This runs last, so that the database is not open twice."""
     try:
         Database(directory.database, Tuning(), create=False, read_only=True, whole=True).close(flush=False)
     except StorageError:
@@ -208,7 +215,7 @@ def _rows(database: Database, report: Report) -> Iterator[ReplicaRow]:
 
 
 def _generations(database: Database, family: Family) -> Iterator[int]:
-    """Of which there is a row."""
+    """Yield the generations that have rows in `family`."""
     begin, end = generation_range(Generation(0))[0], generation_range(Generation(GENERATION_MAX))[1]
     with database.scan(family, begin, end) as cursor:
         while (row := cursor.next()) is not None:

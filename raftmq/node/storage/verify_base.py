@@ -1,9 +1,9 @@
-"""Is the base of a compacted partition whole? Its rows are read once, and say what the others must be.
+"""Verifies the compacted segment of a partition. Its records are read once, and determine all its other rows.
 
-record     checksum, an offset that the base may have, and the row of its key leads to it
-digest     the sum of the records' hashes, their number and size, is what the base's own row says
-key        for each key a record has, and for no other
-deletion   the same for records without a value
+record      has a valid checksum and an offset within the segment, and its key's row points to it
+digest      the sum of the records' hashes, their number and their size match the segment's row
+key         there is one row for each key of a record, and no other
+tombstone   there is one row for each record without a value, and no other
 """
 
 from __future__ import annotations
@@ -32,12 +32,14 @@ from raftmq.node.storage.reading import StoredLogs
 from raftmq.v1 import types_pb2
 
 _END = b"\4"
-"""After all kinds of rows."""
+"""A key that sorts after all kinds of rows."""
 
 
 def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, problem: Callable[[str], None]) -> str:
-    """Call `problem` for everything that is wrong. Returns a note, empty where there is no base. Raises StorageError
-    where it cannot be read on. `log_begins`: the first offset in the replica's log."""
+    """Call `problem` for each defect, and return a summary, which is empty if there is no segment.
+
+    `log_begins` is the first offset in the replica's log. Raises StorageError if reading cannot continue.
+    """
     (found,) = logs.held_values(generation, [ROW])
     if found is None:
         if next(logs.held(generation, b"", b"\xff"), None) is not None:

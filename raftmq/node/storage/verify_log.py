@@ -1,12 +1,12 @@
-"""Is one replica whole? Its log, read from its beginning, says what every other row of it must be.
+"""Verifies one replica. Its log is read from the start, and determines what all its other rows must be.
 
-log       no index missing, checksums, chain of hashes, terms and clocks that never go back, offsets without a hole
-payload   there for each data entry and for no other, length and checksum
-offsets   exactly what the entries say
+log       no missing index or offset, valid checksums and hash chain, terms and clocks that never decrease
+payload   present for exactly the data entries, with the right length and checksum
+offsets   exactly what the entries imply
 times     the first offset of each second
-state     what a replay of the log gives, where the log goes back to its first entry
-base      what is left of a compacted part (``verify_base``)
-row       term, commit index and configurations fit the log
+state     equal to a replay of the log, if the log still has its first entry
+segment   the compacted segment (``verify_base``)
+row       term, commit index and configurations match the log
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from raftmq.node.storage.verify_base import check_segment
 from raftmq.v1 import types_pb2
 
 PROBLEMS_MAX = 20
-"""Of one replica: a damaged file may hold thousands of its rows."""
+"""Maximum number of problems reported per replica. A damaged file may hold thousands of its rows."""
 
 
 @dataclass(slots=True)
 class LogReport:
-    """What a replica holds. ``next_index`` and ``next_offset`` come after its last entry."""
+    """The result of verifying one replica. ``next_index`` and ``next_offset`` follow its last entry."""
 
     group: GroupId
     generation: Generation
@@ -86,7 +86,8 @@ def check_replica(database: Database, row: ReplicaRow) -> LogReport:
 
 
 class _CompanionRows:
-    """Rows of another family that go along with a log: each must be asked for, in order of their keys."""
+    """Iterates over the rows of another family that accompany a log. Each must be taken in key order, or is reported as
+    surplus."""
 
     def __init__(self, cursor: Cursor, surplus: Callable[[bytes, bytes], None]) -> None:
         self._cursor = cursor
@@ -94,7 +95,7 @@ class _CompanionRows:
         self._next = cursor.next()
 
     def take(self, key: bytes) -> bytes | None:
-        """The value at `key`; None where there is none. Rows before it are surplus."""
+        """Return the value at `key`, or None. Skipped rows are reported as surplus."""
         while self._next is not None and self._next[0] < key:
             self._skip()
         if self._next is None or self._next[0] != key:
@@ -104,7 +105,7 @@ class _CompanionRows:
         return value
 
     def drain(self) -> None:
-        """Whatever is left is surplus."""
+        """Report all remaining rows as surplus."""
         while self._next is not None:
             self._skip()
 
@@ -133,7 +134,7 @@ class _Check:
     # -- the log -----------------------------------------------------------------------------------------------------
 
     def log(self) -> None:
-        """Every entry, with what goes along with it. Raises StorageError where a family cannot be read on."""
+        """Check every entry and its companion rows. Raises StorageError if a family cannot be read to its end."""
         generation, report = self._row.generation, self._report
         low, high = generation_range(generation)
         families = (Family.LOG, Family.PAYLOAD, Family.OFFSETS, Family.TIMES)
@@ -157,7 +158,8 @@ class _Check:
         report.next_index, report.next_offset = LogIndex(self._last.index + 1), self._last.next_offset
 
     def _entry(self, index: int, value: bytes, chain: bytes | None) -> LogEntry | None:
-        """The entry of a row of the log; None where it cannot be read. `chain` None: of the one before is unknown."""
+        """Check and return the entry in a log row, or None if it is unreadable. `chain` is the previous entry's chain
+        hash, or None if that is unknown."""
         report, last = self._report, self._last
         expected = report.next_index
         report.next_index = LogIndex(index + 1)
@@ -225,7 +227,8 @@ class _Check:
         self._check_second(entry, times)
 
     def _check_second(self, entry: LogEntry, times: _CompanionRows) -> None:
-        """A log that was trimmed inside a second keeps that second's row, which names a record that is gone."""
+        """Check the time index. A log that was trimmed within a second keeps that second's row, which points to a
+        removed record."""
         second = entry.wall_ms // TIME_BUCKET_MS
         if second <= self._newest_second:
             return
@@ -254,7 +257,7 @@ class _Check:
     # -- derived state -----------------------------------------------------------------------------------------------
 
     def state(self) -> None:
-        """What is stored of the state machine is what the log amounts to. Raises StorageError."""
+        """Check that the stored derived state matches the log. Raises StorageError."""
         report, last = self._report, self._last
         end = self._row.raft_start - 1 if last is None else last.index
         if self._applied > end:
@@ -326,7 +329,7 @@ class _Check:
             self._report.problem(f"the replica's row has another configuration for entry {entry.index} than the log")
 
     def row(self) -> None:
-        """Term, commit index and configurations against the log."""
+        """Check the row's term, commit index and configurations against the log."""
         row, report, last = self._row, self._report, self._last
         if last is None:
             return

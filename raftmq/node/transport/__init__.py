@@ -1,10 +1,14 @@
-"""gRPC between the nodes of one cluster, behind ``interfaces.Transport``.
+"""The gRPC transport between the nodes of a cluster, which implements ``interfaces.Transport``.
 
-transport    the peers of this node: links that it dials, and calls
-peer_stream  one outgoing stream: bounded queue (outbox), redial, proof that a peer is gone (probe)
-server       the listener: streams that peers opened, forwarded calls, "who are you?"
-resolver     host names: one lookup at a time, and the last known addresses while name servers fail
-polling      the thread of gRPC's library, which serves clients and must not wait for the event loop
-wire         gRPC as the event loop speaks it by itself
-codec        frames and messages as protobuf, and back; what is malformed is dropped and counted
+transport       this node's peers, with their outgoing streams and calls
+peer_stream     one outgoing stream, with reconnection and failure detection
+send_queue      the bounded queue of one stream
+probe           checks whether a peer's process is dead
+calls           forwarded requests, Identify and snapshot fetches
+server          the listener for the streams and calls of peers
+resolver        DNS lookups, which fall back to the last known addresses
+encryption      the start-up check that peers accept this node's TLS mode
+codec           frames as protobuf; malformed parts are dropped and counted
+snapshot_codec  snapshot parts as protobuf
+wire            a minimal gRPC implementation on the event loop
 """

@@ -1,4 +1,4 @@
-"""Calls to a peer that are no frames: a forwarded request, the question which node a peer is, and a snapshot."""
+"""Outbound calls to a peer other than frames: forwarded requests, Identify, and snapshot fetches."""
 
 from __future__ import annotations
 
@@ -26,17 +26,17 @@ SEND, FORWARD, IDENTIFY, FETCH_SNAPSHOT = (
 )
 
 PINGS = Pings(every_s=1.0, misses=2)
-"""A black hole is noticed within 3 s, and a peer whose event loop stands still for less than 2 s is not given up."""
+"""These pings detect a black hole within 3 s, and tolerate a peer whose event loop is blocked for less than 2 s."""
 BULK_PINGS = Pings(every_s=3.0, misses=2)
-"""On a slow link a connection must not be ended for being busy."""
+"""These pings are slower, so that a busy connection on a slow link is not closed."""
 CONNECT_TIMEOUT_S = 1.5
 REDIAL_S = 0.1
-"""After a dial that failed, calls make the next one no sooner, and wait for it no longer: while a node is away, they
-are to go elsewhere at once."""
+"""After a failed dial, calls dial again no sooner than this and wait for the dial no longer, so that they fail over at
+once while a node is down."""
 FORWARD_CONNECTIONS_MAX = 8
 """Connections that take forwarded calls to one peer. A listener accepts 16 connections per node in all."""
 PART_TIMEOUT_S = 15.0
-"""A source that is silent for so long is given up; the fetch goes on at the next order."""
+"""A snapshot source that is silent for this long is abandoned. The fetch resumes at the leader's next request."""
 
 _Message = TypeVar("_Message")
 
@@ -57,14 +57,14 @@ class ForwardChannel:
         self._dialling: asyncio.Task[None] | None = None
         self._dialled_at = 0.0
         self._failure = ""
-        """Of the last dial."""
+        """Why the last dial failed, or the empty string."""
         self._is_closed = False
 
     async def forward(self, request: peer_pb2.ForwardRequest, timeout_s: float) -> peer_pb2.ForwardResponse:
-        """Send `request` and wait for its answer, at most `timeout_s` in all.
+        """Send `request` and wait for the response, for at most `timeout_s` in total.
 
-        Raises Unavailable (NOT_APPLIED) if the request never left, or if the other side refused it unprocessed twice.
-        Otherwise raises what the other node has raised, or an error whose outcome is UNKNOWN.
+        Raises Unavailable (NOT_APPLIED) if the request was never sent, or the peer refused it unprocessed twice.
+        Otherwise raises the peer's error, or an error whose outcome is UNKNOWN.
         """
         deadline = asyncio.get_running_loop().time() + timeout_s
         message = request.SerializeToString()
@@ -81,7 +81,7 @@ class ForwardChannel:
         return _parsed(peer_pb2.ForwardResponse.FromString, answer)
 
     def peer_is_up(self) -> None:
-        """Forget that it was away."""
+        """Forget the last dial failure, because the peer is up."""
         self._failure = ""
 
     def abort(self, reason: str) -> None:
@@ -140,7 +140,7 @@ class ForwardChannel:
 
 
 def why_not(error: OSError | RaftmqError, timeout_s: float) -> str:
-    """A failed dial or call, in words."""
+    """Describe a failed dial or call."""
     if isinstance(error, TimeoutError):
         return f"no answer within {timeout_s:g} s"
     return str(error) or "the other side has closed the connection"
@@ -155,7 +155,7 @@ def _parsed(parse: Callable[[bytes], _Message], answer: bytes) -> _Message:
 async def identify(
     address: str, request: peer_pb2.IdentifyRequest, timeout_s: float, security: Security = PLAIN_TEXT
 ) -> peer_pb2.IdentifyResponse:
-    """Ask the node at `address` who it is. Raises Unavailable where it does not answer, or refuses to."""
+    """Request the identity of the node at `address`. Raises Unavailable if it does not respond or rejects the call."""
     try:
         async with asyncio.timeout(timeout_s), dialled(address, None, security, BULK_PINGS) as connection:
             answer = await ask(connection, IDENTIFY, request.SerializeToString())
@@ -167,9 +167,11 @@ async def identify(
 async def fetch_snapshot(
     address: str, node: NodeId, request: peer_pb2.FetchSnapshotRequest, security: Security = PLAIN_TEXT
 ) -> AsyncGenerator[SnapshotPart, None]:
-    """The parts of a snapshot, over a connection of their own; they come no faster than they are taken. Raises
-    Unavailable where the stream breaks off or nothing comes for PART_TIMEOUT_S, MalformedFrame where what comes is no
-    part."""
+    """Yield the parts of a snapshot over a dedicated connection, no faster than they are consumed.
+
+    Raises Unavailable if the stream breaks or nothing arrives for PART_TIMEOUT_S, and MalformedFrame for an invalid
+    part.
+    """
     connection = None
     try:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
@@ -204,7 +206,7 @@ async def accepts_connections(host: str, port: int) -> bool:
     try:
         async with asyncio.timeout(1):
             connected = await start_connection(await resolve(host, port))
-    except OSError:  # TimeoutError is one
+    except OSError:  # includes TimeoutError
         return False
     connected.close()
     return True

@@ -1,12 +1,11 @@
-"""Frames as protobuf, both ways.
+"""Encodes frames as protobuf, and decodes them.
 
 Encoding cuts a frame into *pieces*: serialised frames that may be concatenated, because joining the bytes of two
-protobuf messages joins their repeated fields. So a queue holds bytes, its bounds are exact, and several pieces are
-sent as one message without being packed twice.
+protobuf messages joins their repeated fields. So a queue holds bytes, its bounds are exact, and several pieces are sent
+as one message without being packed twice.
 
-Decoding trusts no peer. What cannot be right (numbers out of range, entries with a hole between them or a wrong
-checksum, a message from another replica than the stream's) is left out and reported as a fault; the rest of the
-frame is good.
+Decoding trusts no peer. Invalid parts (numbers out of range, entries with a gap or a wrong checksum, a message from a
+replica other than the stream's) are dropped and reported as faults. The rest of the frame is used.
 """
 
 from __future__ import annotations
@@ -40,31 +39,32 @@ from raftmq.node.interfaces import DiskLevel, Frame, GroupMessage, LeaderNotice,
 NUMBER_MAX = 2**63 - 1
 """Indexes, rounds, groups and stores stay below it, so that other languages and the disk format can hold them."""
 TERM_MAX = 2**48
-"""No cluster gets here: at one election a millisecond it takes 8,900 years. A larger term is a lie that would stick."""
+"""No cluster reaches this term: at one election per millisecond it takes 8,900 years. A larger term is bogus, and could
+never be undone."""
 NODE_MAX = 2**31 - 1
 WALL_MS_MAX = 2**48
+"""In milliseconds since 1970, this is the year 10889."""
 PORT_MAX = 65_535
-"""Milliseconds since 1970 until the year 10889."""
 
 _Wire = TypeVar("_Wire")
 _Domain = TypeVar("_Domain")
 
 
 class MalformedFrame(ValueError):
-    """Something a sound peer never sends. The text says what; it ends in counters and logs, never at the peer."""
+    """A peer sent something invalid. The message goes to counters and logs, never to the peer."""
 
 
 # -- encoding ------------------------------------------------------------------------------------------------------
 
 
 class Lane(IntEnum):
-    """What a piece of a frame is, in the order in which they leave."""
+    """The kind of a piece of a frame, in order of send priority."""
 
     HEARTBEAT = 0
-    """Of this and the next one only the newest counts: it says all that those before it said."""
+    """In this lane and the next only the newest piece is sent, because it supersedes the earlier ones."""
     HEARTBEAT_ACK = 1
     CONTROL = 2
-    """Votes, answers, notices."""
+    """Votes, responses and notices."""
     DATA = 3
     """Appends, with entries or without: one that overtakes another is rejected for its previous index, and costs a
     round trip."""
@@ -72,7 +72,7 @@ class Lane(IntEnum):
 
 @frozen
 class Piece:
-    """A part of a frame, serialised. Those that leave together are joined, and are one frame again."""
+    """A serialised part of a frame. Pieces that are sent together are concatenated, and form one frame again."""
 
     data: bytes
     lane: Lane
@@ -147,7 +147,7 @@ def _encode_terms(terms: dict[GroupId, Term], to: peer_pb2.LedSet) -> None:
 
 
 def _encode_message(item: GroupMessage, to: peer_pb2.RaftMessage) -> None:
-    """In place: a message that is made by itself is copied into its frame, with all its entries."""
+    """Encode a message in place. A separately built message would be copied into its frame with all its entries."""
     message, source, target = item.message, to.source, to.target
     to.group, to.term = item.group, message.term
     source.node, source.store = message.source
@@ -208,7 +208,7 @@ def _fill_install_snapshot(message: InstallSnapshot, to: peer_pb2.InstallSnapsho
 
 
 def _fill_timeout_now(message: TimeoutNow, to: peer_pb2.TimeoutNow) -> None:
-    """Nothing in it."""
+    """Do nothing, because this message has no fields."""
 
 
 # -- decoding ------------------------------------------------------------------------------------------------------
@@ -216,14 +216,14 @@ def _fill_timeout_now(message: TimeoutNow, to: peer_pb2.TimeoutNow) -> None:
 
 @frozen
 class Decoded:
-    """What was good of a frame, and what was wrong with the rest."""
+    """The valid part of a frame, and the faults found in the rest."""
 
     frame: Frame
     faults: tuple[str, ...] = ()
 
 
 def parse_frame(data: bytes) -> peer_pb2.Frame:
-    """Bytes from a stream. Raises MalformedFrame where they are no frame."""
+    """Parse bytes from a stream. Raises MalformedFrame if they are not a frame."""
     try:
         return peer_pb2.Frame.FromString(data)
     except DecodeError as error:
@@ -231,7 +231,7 @@ def parse_frame(data: bytes) -> peer_pb2.Frame:
 
 
 def decode_frame(message: peer_pb2.Frame, source: ReplicaId, target: ReplicaId) -> Decoded:
-    """The frame in `message`, as `target` may believe it on a stream that `source` opened. Never raises."""
+    """Decode and validate a frame that `target` received on a stream opened by `source`. This never raises."""
     faults: list[str] = []
 
     def sound(decode: Callable[[_Wire], _Domain], items: Iterable[_Wire]) -> tuple[_Domain, ...]:
@@ -311,7 +311,7 @@ def _decode_terms(wire: peer_pb2.LedSet) -> dict[GroupId, Term]:
     terms = dict(zip(wire.groups, wire.terms, strict=True))
     if len(terms) != len(wire.groups):
         raise MalformedFrame("a group twice in a led set")
-    if terms:  # a thousand groups: only the largest are looked at
+    if terms:  # there may be thousands of groups: check only the largest values
         _group(max(wire.groups))
         _term(max(wire.terms))
     return cast(dict[GroupId, Term], terms)

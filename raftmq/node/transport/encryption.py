@@ -1,4 +1,4 @@
-"""Would the other nodes understand a node that starts now? Some may accept TLS alone, and others plain text alone."""
+"""Checks at start-up that the running nodes accept this node's connections, whether TLS or plain text."""
 
 from __future__ import annotations
 
@@ -10,13 +10,12 @@ from raftmq.core.raft.membership import majority
 
 
 class CutOff(Exception):
-    """This node would find no majority. The text says why, and what to do."""
+    """This node could not reach a majority. The message says why, and what to do."""
 
 
 async def check_encryption(config: NodeConfig) -> None:
-    """Raise CutOff where running nodes accept only TLS and this node has none, or the other way round, and the nodes
-    that understand it are no majority with it. So the check never keeps a node away that the cluster could use.
-    """
+    """Raise CutOff if some running nodes accept only TLS and this node has none, or the reverse, and this node does not
+    form a majority with the compatible ones. So the check never excludes a node that the cluster could use."""
     cluster = config.cluster
     if cluster.accepts_both:
         return

@@ -1,11 +1,12 @@
-"""One outgoing stream: dialled, greeted, filled, and dialled again when it ends.
+"""One outgoing stream to a peer: it is dialled, sends a hello and then frames, and is redialled when it ends.
 
     pause --> dial --> hello --> accepted --> pump ... ended --> probe --> pause
       ^                  |       on_peer_up                      on_peer_lost if proven
       '--- refused, timeout                                                 |
       '---------------------------------------------------------------------'
 
-A frame is written to the socket within ``send``. It waits in the queue only while the stream has no room.
+A frame is written to the socket within ``send``. It waits in the queue only while the stream is blocked by flow
+control.
 """
 
 from __future__ import annotations
@@ -41,11 +42,11 @@ SOURCE_PORT_METADATA = "raftmq-source-port"
 """Initial metadata of an accepted stream: the port that the listener sees the connection come from. If the sender's
 socket has another port, a proxy stands between them. Older nodes do not send it."""
 KEEPALIVE_METADATA = "raftmq-keepalive"
-"""Sent with the request to ask for end-to-end keepalives, and with the response to agree. A keepalive is an empty
+"""Sent with the request to request end-to-end keepalives, and with the response to agree. A keepalive is an empty
 message, and so is its acknowledgement. With an older node, which does neither, HTTP/2 pings are used."""
 
 HANDSHAKE_TIMEOUT_S = 1.5
-"""From the dial to the acceptance of the hello."""
+"""Time allowed from the dial until the hello is accepted."""
 PROBE_TIMEOUT_S = 0.5
 BACKOFF_MIN_S = 0.1
 BACKOFF_MAX_S = 1.0
@@ -60,7 +61,7 @@ def join_address(host: str, port: int) -> str:
 
 @frozen
 class Route:
-    """A stream's two ends: who we are to whom, and where the other one listens."""
+    """The two ends of a stream: this node's identity, and the peer and its address."""
 
     cluster_id: str
     me: PeerInfo
@@ -82,14 +83,15 @@ class Route:
             channel=peer_pb2.Channel.ValueType(self.channel),
             protocol_version=PROTOCOL_VERSION,
         )
-        sender = getattr(message, "from")  # a keyword in Python
+        sender = getattr(message, "from")  # `from` is a Python keyword
         sender.node, sender.store = self.me.node, self.me.store
         return peer_pb2.Frame(hello=message).SerializeToString()
 
 
 @dataclass(slots=True)
 class LinkStats:
-    """One stream's counters since the link was made. ``frames``: queued; ``messages``: sent, several frames in each."""
+    """Counters of one link since it was created. ``frames`` counts queued frames, and ``messages`` counts sent
+    messages, each of which may hold several frames."""
 
     node: NodeId
     channel: Channel
@@ -101,12 +103,12 @@ class LinkStats:
     connects: int = 0
     overflows: int = 0
     queued_pieces: int = 0
-    """Wait to be sent now; a frame is a few of them."""
+    """Number of pieces waiting to be sent. A frame consists of a few pieces."""
     queued_bytes: int = 0
 
 
 class _StreamCall(OutboundCall):
-    """The call that a stream is. `pump`: sends what there is."""
+    """The gRPC call that carries a stream. `pump` sends the queued frames."""
 
     def __init__(self, connection: OutboundConnection, pump: Callable[[], None]) -> None:
         super().__init__(connection, SEND, headers.pack([(KEEPALIVE_METADATA, "1")]))
@@ -115,7 +117,7 @@ class _StreamCall(OutboundCall):
 
     @property
     def is_proxied(self) -> bool:
-        """A proxy terminates the TCP connection. NAT usually keeps the source port, and then does not count."""
+        """Whether a proxy terminates the TCP connection. NAT usually keeps the source port, and then does not count."""
         return (self.headers or {}).get(SOURCE_PORT_METADATA, self._source_port) != self._source_port
 
     def on_message(self, message: bytes) -> None:
@@ -125,7 +127,7 @@ class _StreamCall(OutboundCall):
         self._pump()
 
     async def accepted(self) -> BootCount | None:
-        """The boot count of the peer; None: it has refused, and the call is over."""
+        """Wait for the handshake and return the peer's boot count, or None if it rejected the stream."""
         while self.status is None:
             if (boot := (self.headers or {}).get(BOOT_METADATA, "")).isdecimal():
                 if KEEPALIVE_METADATA in (self.headers or {}):
@@ -135,7 +137,7 @@ class _StreamCall(OutboundCall):
         return None
 
     async def ended(self) -> str:
-        """Why, in the words of the other node where it has any."""
+        """Wait until the stream ends and return the reason, as given by the peer if it gave one."""
         while self.status is None:
             await self.news()
         return f"{self.status.code}: {self.status.message}"
@@ -144,7 +146,7 @@ class _StreamCall(OutboundCall):
 class PeerLink:
     """Keeps one stream to one peer open and sends frames on it, until it is closed.
 
-    Frames are queued only while the stream is accepted: what waited for a peer that was away would be stale.
+    Frames are queued only while the stream is accepted: frames kept for a peer that is down would be stale.
     """
 
     def __init__(
@@ -176,12 +178,12 @@ class PeerLink:
 
     @property
     def stats(self) -> LinkStats:
-        """As of now."""
+        """A copy of the current counters."""
         outbox = self._outbox
         return replace(self._stats, is_up=self.is_up, queued_pieces=outbox.pieces, queued_bytes=outbox.bytes)
 
     def send(self, frame: Frame) -> None:
-        """Queue `frame`, or drop it where the stream is down, or full: then the stream starts over."""
+        """Queue `frame`, or drop it if the stream is down or its queue is full. A full queue resets the stream."""
         if self._call is None or self._cut:
             self._stats.dropped_frames += 1
             return
@@ -202,7 +204,7 @@ class PeerLink:
         return self._call is None or self._outbox.has_room(self.route.channel, more)
 
     def redial_now(self) -> None:
-        """The peer is known to be up: do not wait for the end of the back-off."""
+        """Skip the rest of the back-off, because the peer is known to be up."""
         self._redial.set()
 
     async def close(self) -> None:
@@ -224,7 +226,7 @@ class PeerLink:
             await self._pause(failures)
 
     async def _dial(self) -> bool:
-        """One stream, from the dial to the proof. Whether it was ever accepted."""
+        """Run one stream, and probe the peer when it ends. Return whether the stream was accepted."""
         if (accepted := await self._stream()) is None:
             return False
         call, boot = accepted
@@ -275,7 +277,7 @@ class PeerLink:
                 await hang_up(connection)
 
     def _refused(self, reason: str) -> None:
-        if reason != self._last_rejection:  # a peer that is down for an hour is one line, not thousands
+        if reason != self._last_rejection:  # log a peer that is down for an hour once, not thousands of times
             self._last_rejection = reason
             _log.warning("peer stream refused", **self._name, reason=reason)
 
@@ -293,7 +295,7 @@ class PeerLink:
         _log.info("stream to a peer is down", **self._name, reason=self._cut or reason)
 
     def _pump(self) -> None:
-        """One message at a time: a heartbeat that comes meanwhile overtakes all that is still in the queue."""
+        """Send one message at a time, so that a new heartbeat overtakes everything that is still queued."""
         call = self._call
         try:
             while call is not None and call.has_room and (message := self._outbox.take()) is not None:

@@ -1,6 +1,6 @@
-"""Is the process at an address gone? Asked right after a live stream to it ended.
+"""Checks whether the process at an address is dead, right after a live stream to it has ended.
 
-Followers start an election if the answer is GONE, so silence is not enough. A gRPC server always sends something back
+Followers start an election if the result is GONE, so silence is not enough. A gRPC server always sends something back
 to the first message of a TLS handshake: its own one, or, in plain text, its HTTP/2 SETTINGS. A plain-text HTTP/2 proxy
 may close the connection instead, so it is greeted with the HTTP/2 preface.
 
@@ -22,7 +22,7 @@ from raftmq.node.transport.resolver import resolve
 
 
 class ProbeResult(Enum):
-    """What a probe found out."""
+    """The result of a probe."""
 
     ALIVE = "alive"
     GONE = "gone"
@@ -52,7 +52,7 @@ async def probe(
 
 
 async def _greet_through_proxy(address: str, port: int, greeting: bytes) -> ProbeResult:
-    """Ask twice, because a proxy that is exiting may still accept the first connection and then drop it."""
+    """Probe twice, because a proxy that is exiting may still accept the first connection and then drop it."""
     greet = partial(_greet, address, port, greeting, if_refused=ProbeResult.UNKNOWN)
     verdict = await greet()
     return await greet() if verdict is ProbeResult.GONE else verdict

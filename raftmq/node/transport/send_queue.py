@@ -1,11 +1,11 @@
-"""What waits to be sent on one stream, in lanes. No sockets here.
+"""The bounded send queue of one stream, with lanes by priority. This module does no I/O.
 
-heartbeat, acknowledgement of one    the newest only; goes first
-control                              votes, answers, notices
-data                                 appends
+    heartbeats and their acknowledgements   only the newest; sent first
+    control                                 votes, responses, notices
+    data                                    appends
 
-On a busy machine the loop has fewer turns to send something than there are heartbeats. If each of them were sent, they
-would wait ever longer, with all that waits behind them: votes would come too late for any election, and appends never.
+On a busy machine, the event loop gets fewer chances to send than there are heartbeats. If all heartbeats were sent, the
+backlog would keep growing: votes would arrive too late for any election, and appends would never be sent.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ from raftmq.node.interfaces import Channel
 from raftmq.node.transport.codec import Lane, Piece
 
 MESSAGE_BYTES = 256 * 1024
-"""A message on the wire is filled up to this; only a piece that is larger by itself makes a larger one."""
+"""Messages on the wire are filled up to this size. Only a single larger piece makes a larger message."""
 
 ROOM = {Channel.RAFT: 8, Channel.BULK: 16}
-"""This part of a queue's bytes, an eighth or a sixteenth, may be taken when entries are sent. Little is enough to keep
-a link busy; if much waited, on a slow link every group's next append would wait behind it."""
+"""Entries are queued only while less than an eighth (RAFT) or a sixteenth (BULK) of the queue is used. That is enough
+to keep a link busy. On a slow link, a longer backlog would delay every group's next append."""
 
 
 @frozen
 class OutboxLimits:
-    """Bounds of one stream's queue. What does not fit is dropped, and the stream starts over."""
+    """The bounds of one stream's send queue. A frame that does not fit is dropped, and the stream is reset."""
 
     max_pieces: int = 8_192
     max_bytes: int = 16 * 1024 * 1024
@@ -37,7 +37,7 @@ class SendQueue:
     """A bounded queue of pieces, taken out as messages of about ``MESSAGE_BYTES``.
 
     Invariant: ``pieces`` and ``bytes`` are what all lanes hold together. A frame that finds the queue empty always
-    fits, so that no frame is too large for ever.
+    fits, so that any frame can be sent eventually.
     """
 
     def __init__(self, limits: OutboxLimits) -> None:
@@ -58,10 +58,11 @@ class SendQueue:
         return held == 0 or (held < limits.max_bytes // ROOM[channel] and self.pieces < limits.max_pieces // 2)
 
     def offer(self, pieces: Sequence[Piece]) -> bool:
-        """Queue the pieces of one frame: all of them, or (False) none.
+        """Queue all pieces of one frame, or none of them and return False.
 
-        A frame without data is measured against the control lane only. It overtakes the data anyway, and an answer
-        would else end the stream, with all that waits, whenever one large frame has been let in. Heartbeats always fit.
+        A frame without data is checked against the control lane only. It overtakes the data anyway, and otherwise a
+        response would reset the stream, with its whole backlog, whenever one large frame had been admitted. Heartbeats
+        always fit.
         """
         queued = [piece for piece in pieces if piece.lane >= Lane.CONTROL]
         size = sum(len(piece.data) for piece in queued)
@@ -87,7 +88,7 @@ class SendQueue:
             self._newest[piece.lane] = piece.data
 
     def take(self) -> bytes | None:
-        """The next message, joined from as many pieces as fit; None where nothing waits."""
+        """Remove and return the next message, made of as many pieces as fit, or None if the queue is empty."""
         taken = [self._newest[lane] for lane in sorted(self._newest)]
         self._newest.clear()
         size = sum(map(len, taken))
@@ -106,7 +107,7 @@ class SendQueue:
         return taken[0] if len(taken) == 1 else b"".join(taken)
 
     def clear(self) -> None:
-        """Forget everything: the stream it was meant for has ended."""
+        """Drop all pieces, because their stream has ended."""
         self._newest.clear()
         self._control.clear()
         self._data.clear()

@@ -1,8 +1,8 @@
-"""The peer listener: streams of frames from other nodes, forwarded calls, and "who are you?".
+"""The peer listener, which serves frame streams, forwarded calls, snapshot fetches and Identify for other nodes.
 
-A stream begins with a hello. It is refused, once and for all, where it cannot be meant for this process: another
-cluster, another node, another protocol, or a boot of the sender that is over. Of two streams of one (node, channel)
-the newer one counts: frames that are still on their way in the older one are dropped.
+A stream begins with a hello. It is rejected if it cannot be meant for this process: it is for another cluster, node or
+protocol version, or comes from an earlier boot of the sender. Of two streams for the same node and channel the newer
+one wins, and frames still in flight on the older one are dropped.
 """
 
 from __future__ import annotations
@@ -39,21 +39,22 @@ _NOTHING = Frame()
 PLACE = " at its port for other nodes: clients take its `client_port`"
 
 ForwardHandler = Callable[[peer_pb2.ForwardRequest], Awaitable[peer_pb2.ForwardResponse]]
-"""Answers a forwarded call. Raises RaftmqError; anything else is a bug."""
+"""Handles a forwarded call. It raises RaftmqError; any other exception is a bug."""
 SnapshotHandler = Callable[[GroupId, LogIndex], AsyncGenerator[SnapshotPart, None]]
-"""Parts of a snapshot from an entry on. Raises RaftmqError."""
+"""Yields the parts of a group's snapshot from a given entry on. Raises RaftmqError."""
 IdentifyHandler = Callable[[peer_pb2.IdentifyRequest], Awaitable[peer_pb2.IdentifyResponse]]
 
 _log = structlog.get_logger(__name__)
 
 
 class HelloRefused(Exception):
-    """This stream will never do. The text goes to the peer's log."""
+    """A stream's hello was rejected. The message goes to the peer's log."""
 
 
 @dataclass(slots=True)
 class InboundStats:
-    """What arrived, over all peers, since the start. ``faults``: parts of messages that were dropped as malformed."""
+    """Counters of inbound traffic from all peers since the start. ``faults`` counts malformed parts of messages that
+    were dropped."""
 
     streams: int = 0
     messages: int = 0
@@ -69,7 +70,7 @@ class _Stream(InboundCall):
     def __init__(self, server: PeerServer, connection: InboundConnection, number: int) -> None:
         super().__init__(connection, number, SEND, server.counts)
         self.peer: PeerInfo | None = None
-        """Once its hello is accepted."""
+        """The sender, once its hello is accepted."""
         self.channel = Channel.RAFT
         self.has_faulted = False
         self.wants_acks = KEEPALIVE_METADATA in connection.request_headers
@@ -107,9 +108,9 @@ class _Stream(InboundCall):
 
 
 class PeerServer:
-    """Listens for the other nodes. Lives on one event loop; ``receiver`` is called on it and must not raise.
+    """Listens for the other nodes. It runs on one event loop; ``receiver`` is called on it and must not raise.
 
-    ``cluster_id`` is empty until the node has formed or joined a cluster: until then only Identify is answered.
+    ``cluster_id`` is empty until the node has formed or joined a cluster: until then only Identify is served.
     """
 
     def __init__(
@@ -126,7 +127,7 @@ class PeerServer:
         security: Security = PLAIN_TEXT,
         has_removed: Callable[[NodeId], bool] = lambda _: False,
     ) -> None:
-        """`has_removed`: whether a node belongs to the cluster no more."""
+        """`has_removed` returns whether a node has been removed from the cluster."""
         self._security = security
         self._has_removed = has_removed
         self.cluster_id = cluster_id
@@ -152,11 +153,11 @@ class PeerServer:
 
     @property
     def boots(self) -> dict[ReplicaId, BootCount]:
-        """The newest boot that each replica's host has said hello with."""
+        """The highest boot count that each peer store has sent in a hello."""
         return dict(self._boots)
 
     async def start(self) -> int:
-        """Listen; the port. Raises OSError where the address is taken or is no address of this machine."""
+        """Start listening and return the port. Raises OSError if the address is in use or not local."""
         return await self._port.listen(self._address)
 
     async def close(self) -> None:
@@ -175,8 +176,8 @@ class PeerServer:
             Request(connection, number, self._methods[method], self.counts, self._port.spawn)
 
     def _admit(self, method: str, connection: InboundConnection) -> RaftmqError | None:
-        """Read nothing of those who are no nodes: requests and frames are as large as records may be. A node that was
-        removed may still ask who is there, as it does before it is added anew."""
+        """Reject callers that are not nodes before reading anything, because requests and frames can be as large as
+        records. A removed node may still call Identify, as it does before it is added again."""
         if problem := self._security.caller_problem(connection.names):
             return self.rejection(problem, connection) if method == SEND else PermissionDenied(problem)
         nodes = [NodeId(node) for node in self._security.nodes_of(connection.names)]
@@ -198,7 +199,7 @@ class PeerServer:
         replica = ReplicaId(peer.node, peer.store)
         if peer.boot > self._boots.get(replica, 0):
             self._boots[replica] = peer.boot
-            for each in Channel:  # what the boot before this one sent is over, on all its streams
+            for each in Channel:  # drop all streams of the previous boot
                 self._streams.pop((peer.node, each), None)
         stream.peer, stream.channel = peer, channel
         self._streams[peer.node, channel] = stream
@@ -218,7 +219,7 @@ class PeerServer:
         if not message.HasField("hello"):
             raise HelloRefused("a stream begins with a hello")
         hello = message.hello
-        sender = getattr(hello, "from")  # a keyword in Python
+        sender = getattr(hello, "from")  # `from` is a Python keyword
         peer = PeerInfo(node_id(sender.node), StoreId(sender.store), BootCount(hello.boot_count))
         if problem := self._security.caller_problem(connection.names, peer.node):
             raise HelloRefused(problem)
@@ -245,7 +246,7 @@ class PeerServer:
             raise HelloRefused(f"boot {peer.boot} of node {peer.node} is over, it has said hello with {newest}")
 
     def rejection(self, reason: str, connection: InboundConnection) -> RaftmqError:
-        """For a stream, counted and logged."""
+        """Count and log the rejection of a stream, and return its error."""
         self.stats.refused_streams += 1
         if reason not in self._reasons_logged and len(self._reasons_logged) < _REASONS_LOGGED_MAX:
             self._reasons_logged.add(reason)
@@ -278,8 +279,8 @@ class PeerServer:
     # -- calls -----------------------------------------------------------------------------------------------------
 
     def _check_caller(self, call: InboundCall, node: int, cluster_id: str | None = None) -> None:
-        """Whoever has a certificate of the cluster's authority may connect; only a node may call, as itself, and
-        (unless `cluster_id` is None) one of this cluster."""
+        """Check that the caller is the node that it claims to be and, unless `cluster_id` is None, belongs to this
+        cluster. Any certificate from the cluster's authority may connect, but only nodes may call."""
         if problem := self._security.caller_problem(call.connection.names, node):
             raise PermissionDenied(problem)
         if cluster_id is not None and (not self.cluster_id or cluster_id != self.cluster_id):

@@ -1,4 +1,5 @@
-"""Parts of a snapshot as protobuf, both ways. Decoding trusts no peer; whether parts fit, the receiver checks."""
+"""Encodes snapshot parts as protobuf, and decodes them. Decoding trusts no peer, and the receiver checks that the parts
+fit together."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ from raftmq.node.interfaces import (
 from raftmq.node.transport.codec import NUMBER_MAX, TERM_MAX, MalformedFrame
 
 INDEX_MIN = 1
-"""No part of a snapshot speaks of index 0: where there is nothing, there is no snapshot."""
+"""No snapshot part refers to index 0, because an empty log has no snapshot."""
 
 
 def encode_part(part: SnapshotPart) -> peer_pb2.SnapshotPart:
@@ -42,7 +43,7 @@ def encode_part(part: SnapshotPart) -> peer_pb2.SnapshotPart:
 
 
 def decode_part(wire: peer_pb2.SnapshotPart) -> SnapshotPart:
-    """The part in `wire`; each of its entries is whole. Raises MalformedFrame."""
+    """Decode a snapshot part and verify the checksums of its entries. Raises MalformedFrame."""
     try:
         match wire.WhichOneof("part"):
             case "head":
@@ -63,7 +64,7 @@ def decode_part(wire: peer_pb2.SnapshotPart) -> SnapshotPart:
 
 
 def requested(wire: peer_pb2.FetchSnapshotRequest) -> tuple[GroupId, LogIndex]:
-    """(group, first entry wanted). Raises MalformedFrame."""
+    """Return the group and the first entry requested. Raises MalformedFrame."""
     if wire.group > NUMBER_MAX or wire.from_index > NUMBER_MAX:
         raise MalformedFrame(f"group {wire.group} or index {wire.from_index} is above {NUMBER_MAX}")
     return GroupId(wire.group), LogIndex(wire.from_index)

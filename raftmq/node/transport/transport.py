@@ -1,8 +1,8 @@
-"""``Transport`` over gRPC: for every peer two streams that this node opens, and connections for unary calls.
+"""Implements ``Transport`` over gRPC, with two outgoing streams per peer and separate connections for unary calls.
 
-this node --- Send (RAFT) ----->  peer     heartbeats, votes, answers, appends at the tail
+this node --- Send (RAFT) ----->  peer     heartbeats, votes, responses, appends at the tail
           --- Send (BULK) ----->           catching up
-          --- Forward --------->           requests that only the peer can answer
+          --- Forward --------->           requests that only the peer can serve
 this node <-- Send ------------   peer     its own streams arrive at our PeerServer
 """
 
@@ -35,9 +35,9 @@ class _Peer:
 
 
 class GrpcTransport:
-    """Frames and calls to the other nodes of a cluster. Lives on one event loop; no method is thread-safe.
+    """Sends frames and calls to the other nodes of a cluster. It runs on one event loop, and no method is thread-safe.
 
-    `rng` spreads the redials, so that nodes which lost the same peer do not come back in step.
+    `rng` adds jitter to redials, so that nodes that lost the same peer do not reconnect in step.
     """
 
     def __init__(
@@ -79,7 +79,7 @@ class GrpcTransport:
     async def forward(
         self, node: NodeId, request: peer_pb2.ForwardRequest, timeout_s: float
     ) -> peer_pb2.ForwardResponse:
-        """Have `node` answer `request`. See ``ForwardChannel.forward`` for what is raised, and what it means."""
+        """Forward `request` to `node`. See ``ForwardChannel.forward`` for the errors and their outcomes."""
         peer = self._peers.get(node)
         if peer is None:
             raise Unavailable(f"the address of node {node} is not known")
@@ -102,7 +102,7 @@ class GrpcTransport:
     async def identify(
         self, host: str, port: int, request: peer_pb2.IdentifyRequest, timeout_s: float
     ) -> peer_pb2.IdentifyResponse:
-        """Ask who listens at an address, known as a peer or not. Raises Unavailable."""
+        """Request the identity of the node at an address, which need not be a known peer. Raises Unavailable."""
         return await identify(join_address(host, port), request, timeout_s, self._security)
 
     # -- peers -----------------------------------------------------------------------------------------------------
@@ -126,7 +126,7 @@ class GrpcTransport:
                 link.redial_now()
 
     def is_connected(self, node: NodeId) -> bool:
-        """`node` has accepted a stream from here that still lives."""
+        """Return whether an accepted stream to `node` is open."""
         peer = self._peers.get(node)
         return peer is not None and peer.links[Channel.RAFT].is_up
 
@@ -137,7 +137,7 @@ class GrpcTransport:
 
     @property
     def dropped_unknown(self) -> int:
-        """Frames to nodes that are no peers."""
+        """Number of frames that were dropped because their target is not a peer."""
         return self._dropped_unknown
 
     async def close(self) -> None:

@@ -1,22 +1,23 @@
-"""How the bases of a node's replicas are brought forward, slice by slice, while everything else goes on.
+"""The log cleaner: moves old entries into each replica's compacted segment, in small background steps.
 
-    event loop   order ───────────┐            ┌──> next round: changes, rows, entries that go ──> written
-    thread                        └──> slice ──┘                                                        │
-                  next order <──── a pause <────────────────────────────────────────────────────────────┘
+    event loop   step ────────────┐            ┌──> next round: segment rows, removed entries ──> written
+    thread                        └──> slice ──┘                                                     │
+                 next step <──── pause <─────────────────────────────────────────────────────────────┘
 
-The state machine says how far a partition is to be compacted (``partition.compaction``); `replica.base` says what that
-means. Here it is made sure that
+The state machine holds the compaction target (``partition.compaction``), and ``segment`` computes the result of each
+step, called a *slice*. This module guarantees the following:
 
-- **a slice is written whole, or not at all**, in one batch with the removal of the entries that have moved, and with
-  the derived state, which could not be replayed without them. Whatever happens to the process, the next one goes on
-  from what the rows say.
-- **a slice fits what it is written on.** It belongs to one order, and an order to the base and the log as they were. A
-  trim, a snapshot or a damaged replica takes the order back, and what comes of it is thrown away.
-- **entries leave the base's way in order.** A trim removes entries whose records can no longer be read. While the base
-  still holds earlier records, these go first: a base that ends before its log begins would lack records.
-- **others come first.** A node computes one slice at a time, rests between two, and a slice is a few hundred KiB.
+- **A slice is written atomically.** The same batch removes the entries that were moved, and writes the derived state,
+  which could not be replayed without them. After a crash, the next process resumes from the stored rows.
+- **A slice matches the state that it is applied to.** It belongs to one step, and a step belongs to the segment and the
+  log as they were when it was planned. A trim, a snapshot or a damaged replica withdraws the step, and its slice is
+  discarded.
+- **Records are removed in offset order.** A trim removes entries whose records can no longer be read. If the segment
+  still holds earlier records, those are removed first: a segment that ends before its log begins would lack records.
+- **Other work has priority.** A node computes one slice at a time and pauses between slices. A slice is a few hundred
+  KiB.
 
-While a snapshot of a replica is being sent its base stands still (``CompactionState.held``).
+A replica's segment does not change while a snapshot of it is being sent (``CompactionState.held``).
 """
 
 from __future__ import annotations
@@ -47,26 +48,26 @@ _log = structlog.get_logger(__name__)
 
 
 class CompactionState:
-    """The base of one replica, as the event loop sees it."""
+    """The event loop's view of one replica's compacted segment and of the compaction step in progress."""
 
     def __init__(self, segment: SegmentRow | None) -> None:
         self.segment = segment
-        """As of the newest round. None: there is none."""
+        """The segment's row as of the latest round, or None if there is no segment."""
         self.readable_before = Offset(0) if segment is None else segment.before
-        """Readers find what lies before this in the base; it is on disk."""
+        """Records below this offset are read from the segment, and are on disk."""
         self._order: CompactionStep | None = None
-        """What a slice is being made for."""
+        """The step whose slice is being computed."""
         self._made: Slice | None = None
         self._unwritten = 0
         self._holds = 0
         self._is_broken = False
 
     def give_up(self) -> None:
-        """Nothing more is done for this base."""
+        """Stop compacting this replica."""
         self._is_broken = True
 
     def is_due(self, replica: Replica) -> bool:
-        """Whether there is anything to do for this base, now or once the disk has caught up."""
+        """Return whether there is compaction work to do, now or once the disk has caught up."""
         machine, segment = replica.machine, self.segment
         target = machine.compaction_target if isinstance(machine, PartitionMachine) else None
         if segment is None:
@@ -81,12 +82,12 @@ class CompactionState:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the disk has the base as it is here."""
+        """Whether every change to the segment has been written to disk."""
         return not self._unwritten
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """The base stands still meanwhile, and so does the beginning of the log."""
+        """Keep the segment and the start of the log unchanged for the duration of the block."""
         self._holds += 1
         self.withdraw()
         try:
@@ -95,13 +96,13 @@ class CompactionState:
             self._holds -= 1
 
     def withdraw(self) -> None:
-        """The base, or the beginning of the log, is another now: what is being made for them fits no more."""
+        """Discard the step in progress, because the segment or the start of the log has changed."""
         self._order = self._made = None
 
     # -- one slice ---------------------------------------------------------------------------------------------------
 
     def order(self, replica: Replica) -> CompactionStep | None:
-        """What to make a slice for. None: nothing now."""
+        """Plan and return the next step, or return None if no step can run now."""
         machine = replica.machine
         if self._order is not None or self._unwritten or self._holds or self._is_broken or replica.is_out_of_service:
             return None
@@ -109,8 +110,8 @@ class CompactionState:
         return self._order
 
     def _next(self, replica: Replica, machine: PartitionMachine) -> CompactionStep | None:
-        """First what is before the start of the log goes, as trims wait for it; then entries move; deletions go last,
-        so that each of them was in the base."""
+        """Choose the next step. Records below the log start are removed first, because trims wait for that. Then
+        entries are moved. Tombstones are removed last, so that each of them has been in the segment."""
         first, target, segment = replica.row.raft_start, machine.compaction_target, self.segment
         if segment is None:
             segment = SegmentRow(before=replica.row.anchor.offset, log_start=machine.log_start_offset)
@@ -129,7 +130,8 @@ class CompactionState:
     def _moving(
         self, replica: Replica, machine: PartitionMachine, segment: SegmentRow, end: LogIndex
     ) -> CompactionStep:
-        """Entries up to `end`, but not many more than a slice takes: a long log may have many aborted transactions."""
+        """Plan a step that moves entries up to `end`, but not many more than fit in one slice: a long log may have many
+        aborted transactions."""
         assert machine.compaction_target is not None
         first, size, until = replica.row.raft_start, 0, machine.compaction_target.before
         for extent in replica.extents:
@@ -141,11 +143,11 @@ class CompactionState:
         return CompactionStep(replica.generation, segment, first, end, machine.compaction_target.before, aborted)
 
     def is_current(self, order: CompactionStep) -> bool:
-        """Whether what comes of `order` can still be used."""
+        """Return whether the result of `order` can still be used."""
         return self._order is order
 
     def offer(self, made: Slice) -> bool:
-        """A slice is there, for the next round. False: it has come too late."""
+        """Queue a finished slice for the next round. Return False if its step has been withdrawn."""
         if self._order is not made.order:
             return False
         self._made = made
@@ -154,7 +156,7 @@ class CompactionState:
     # -- the replica's round -----------------------------------------------------------------------------------------
 
     def take(self) -> Slice | None:
-        """The slice that is to be written in this round, if there is one."""
+        """Return the slice to write in this round, if there is one."""
         made = self._made
         if made is not None:
             self.withdraw()
@@ -163,19 +165,19 @@ class CompactionState:
         return made
 
     def written(self) -> None:
-        """The disk has the slice that was taken."""
+        """Record that the slice returned by ``take`` is on disk."""
         self._unwritten -= 1
         assert self.segment is not None
         self.readable_before = self.segment.before
 
     @property
     def lets_trim(self) -> bool:
-        """Whether the log may lose entries whose records can no longer be read. Those of a base are earlier still, and
-        have to go first."""
+        """Whether entries with unreadable records may be removed from the log. The segment's records are older, so they
+        have to be removed first."""
         return self.segment is None or not (self.segment.records or self._holds)
 
     def trimmed(self, before: Offset, log_start: Offset) -> SegmentRow:
-        """The base, which is empty, after the log has come to begin at `before`."""
+        """Update and return the row of the empty segment after the log was trimmed to begin at `before`."""
         assert self.lets_trim
         assert self.segment is not None
         assert before <= log_start
@@ -184,32 +186,32 @@ class CompactionState:
 
 
 class LogCleaner:
-    """Brings the bases of this node's replicas forward. ``look`` says that there may be something to do."""
+    """Compacts the replicas of this node in the background. Call ``look`` when a replica may have work for it."""
 
     REST = 1
-    """After a slice the node folds nothing for so many times as long as that took ..."""
+    """The pause after a slice, as a multiple of the time that the slice took."""
     REST_MIN_S = 0.005
-    """... and for so long at least."""
+    """The minimum pause after a slice."""
 
     def __init__(self, replicas: ReplicaManager, reader: LogReader) -> None:
         self._replicas = replicas
         self._reader = reader
         self._due: dict[GroupId, None] = {}
-        """Whose turn is next, first."""
+        """Groups that are waiting for a step, in order."""
         self._failed: dict[GroupId, CompactionState] = {}
-        """Whose slice could not be made, the first time."""
+        """Groups whose last slice failed for the first time."""
         self._wake = asyncio.Event()
         self.slices = 0
-        """Written, or thrown away, since the start."""
+        """Number of slices written or discarded since the process started."""
 
     def look(self, replica: Replica) -> None:
-        """Something of `replica` may have changed."""
+        """Schedule `replica` for a step if it has compaction work."""
         if replica.compaction_state.is_due(replica):
             self._due[replica.id] = None
             self._wake.set()
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Compute slices until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             await self._wake.wait()
@@ -222,7 +224,7 @@ class LogCleaner:
                     await asyncio.sleep(max(self.REST_MIN_S, self.REST * (loop.time() - began)))
 
     async def _slice(self, group_id: GroupId) -> bool:
-        """Make one slice, if there is one to be made now. The round that writes it has the group looked at again."""
+        """Compute one slice if a step can run now. The round that writes it schedules the group again."""
         replica = self._replicas.group(group_id)
         compaction_state = None if replica is None else replica.compaction_state
         order = None if replica is None or compaction_state is None else compaction_state.order(replica)
@@ -246,12 +248,12 @@ class LogCleaner:
     def _failure(
         self, replica: Replica, compaction_state: CompactionState, order: CompactionStep, error: DataLoss | Unavailable
     ) -> None:
-        """What cannot be read the second time is damaged, as with all reads. A replica that cannot start over keeps its
-        log as it is from then on, and is read as ever."""
+        """Handle a failed read. As with all reads, data that fails twice counts as damaged. A replica that cannot be
+        rebuilt stops compacting, keeps its log as it is, and continues to serve reads."""
         is_current = compaction_state.is_current(order) and self._replicas.group(replica.id) is replica
         compaction_state.withdraw()
         if isinstance(error, Unavailable) or not is_current:
-            self._due[replica.id] = None  # in a moment, or what was to be read has gone
+            self._due[replica.id] = None  # the failure is temporary, or the data has been removed
         elif self._failed.get(replica.id) is not compaction_state:
             self._failed[replica.id] = compaction_state
             self._due[replica.id] = None
@@ -265,7 +267,7 @@ BREATH_S = 0.00005
 
 
 def breathe() -> None:
-    """On a thread beside the event loop: let that have the interpreter. It would wait for milliseconds else, each time
-    that it needs it."""
+    """Release the GIL briefly when called on a worker thread. Otherwise the event loop would wait milliseconds each
+    time it needs the GIL."""
     if threading.current_thread() is not threading.main_thread():
         time.sleep(BREATH_S)

@@ -1,24 +1,26 @@
-"""When a partition is compacted, and how far: decided by its leader, which proposes a ``CompactCommand``.
+"""Compaction policy: the leader decides when and how far a partition is compacted, and proposes a ``CompactCommand``.
 
-Extents of the log move into the base whole, the oldest first::
+Whole extents of the log move into the compacted segment, oldest first::
 
-    base  |  a  |  b  |     c     |  d  |  e  |  ...  newest
-                                  ^ no further than
+    segment  |  a  |  b  |     c     |  d  |  e  |  ...  newest
+                                     ^ compaction target
 
-- readers need: the last stable offset, and queue groups, which read the log alone;
-- the topic wants: `min_lag_ms`;
-- a replica needs that is behind, as with trims: what it still has to get by appends;
-- the newest batch, until the partition has been quiet for ``LITTLE_MS``. After that the log may end in offsets without
-  records. Some clients go by the offsets of batches alone, so they are sent an empty batch for these offsets. Nodes
-  before cluster version ``COMPACTED_END`` send none to Kafka's clients, so until then the newest batch always stays.
+The target never passes:
 
-It is worth the work where much of a partition is new (`min_dirty_percent`), or where what is new has waited for long
-enough (`max_lag_ms`). A command also says which deletions may go, since they have been in the bases for long enough;
-for these one is proposed, too, if nothing new was written.
+- what readers need: the last stable offset, and the positions of queue groups, which read only the log;
+- the topic's `min_lag_ms`;
+- the entries that a lagging replica still has to receive by appends, as with trims;
+- the newest batch, until the partition has been idle for ``LITTLE_MS``. After that the log may end in offsets without
+  records. Some clients track only the offsets of batches, so they are sent an empty batch for these offsets. Nodes
+  before cluster version ``COMPACTED_END`` send none to Kafka clients, so until then the newest batch always stays.
 
-A leader proposes nothing while it has yet to do what was decided before: so bases are never far behind, unless a disk
-is. What becomes too old for the topic's retention goes by trims. Of a base that is ``Expiry``'s affair: only the store
-knows how old its records are.
+Compaction runs when enough of a partition is uncompacted (`min_dirty_percent`), or when the uncompacted records have
+waited long enough (`max_lag_ms`). The command also says which tombstones have been in the segment long enough to be
+removed. A command is proposed for those even if nothing new was written.
+
+A leader proposes nothing until it has reached the previous target itself, so segments are never far behind unless a
+disk is. Retention removes old records from the log by trims. ``Expiry`` applies retention to the segment, because only
+the store knows how old its records are.
 """
 
 from __future__ import annotations
@@ -47,22 +49,22 @@ if TYPE_CHECKING:
 
 LITTLE_BYTES = 1024 * 1024
 LITTLE_MS = 15_000
-"""Less than that waits until it is so old, and goes together: each command is an entry."""
+"""Less than ``LITTLE_BYTES`` is compacted only once it is this old, because each command costs a log entry."""
 
 
 @frozen
 class Compaction:
-    """What a compacted topic asks of its partitions: see the settings of the same names. Times in milliseconds."""
+    """The compaction settings of a topic. See the topic settings of the same names. Times are in milliseconds."""
 
     delete_retention_ms: int = 86_400_000
     min_lag_ms: int = 0
     max_lag_ms: int = 0
-    """0: no such time."""
+    """0 means no limit."""
     min_dirty_percent: int = 50
     has_moved_keys: bool = False
-    """Partitions were added to the topic, so a key may have records in several of them. Readers then take the record
-    with the latest append time. A tombstone is never removed, because the value that it hides may be in another
-    partition, where nothing replaces it."""
+    """Whether partitions were added to the topic, so that a key may have records in several of them. Readers then take
+    the record with the latest append time. A tombstone is never removed, because the value that it hides may be in
+    another partition, where nothing replaces it."""
     includes_newest: bool = False
     """Whether the cluster version allows the newest batch of a partition to be compacted."""
 
@@ -79,11 +81,11 @@ def plan_compaction(
     held_bytes_max: int,
     little_ms: int = LITTLE_MS,
 ) -> tuple[Offset, LogIndex] | None:
-    """(first offset, first entry) that the log is to keep, or None where it would not be worth it.
+    """Return the first offset and the first entry that the log should keep, or None if compaction is not worthwhile.
 
-    `folded`: how far the partition is compacted by now. `most`: the highest offset that it may be compacted to.
-    `needed_from`: the first entry that a replica which is waited for does not have. Entries are kept for it as long as
-    they are at most `held_bytes_max`.
+    `folded` is the offset up to which the partition is already compacted, and `most` is the highest offset that it may
+    be compacted to. `needed_from` is the first entry that a lagging replica lacks. Up to `held_bytes_max` bytes of
+    entries are kept for that replica.
     """
     ready = _ready(extents, compaction, most, wall_ms, little_ms)
     ready = extents.releasable(ready, needed_from, held_bytes_max)
@@ -102,7 +104,7 @@ def plan_compaction(
 
 
 def _ready(extents: Extents, compaction: Compaction, most: Offset, wall_ms: int, quiet_ms: int) -> int:
-    """How many of the oldest extents may go, as far as readers and the topic are concerned."""
+    """Return how many of the oldest extents the readers and the topic settings allow to be compacted."""
     end = max((at for at in range(len(extents)) if extents[at].record_bytes), default=0)
     if compaction.includes_newest and extents and extents.age_ms(extents[end], wall_ms) >= quiet_ms:
         end += 1
@@ -114,19 +116,21 @@ def _ready(extents: Extents, compaction: Compaction, most: Offset, wall_ms: int,
 
 
 class Compactor:
-    """Proposes folds for the partitions that this node leads, in the rhythm of ``log_maintenance``."""
+    """Proposes compaction targets for the partitions that this node leads. ``log_maintenance`` calls it
+    periodically."""
 
     def __init__(self, hold: Callable[[GroupId, Offset], bool]) -> None:
-        """`hold`: see ``LogMaintenance.hold_before_trim``."""
+        """See ``LogMaintenance.hold_before_trim`` for `hold`."""
         self.settings: dict[GroupId, Compaction] = {}
-        """Of compacted topics."""
+        """The settings of the partitions of compacted topics."""
         self.little_ms = LITTLE_MS
         self._hold = hold
         self._proposed: set[GroupId] = set()
-        """With a fold that was proposed here, and is not decided yet."""
+        """Groups with an undecided ``CompactCommand`` that this node proposed."""
 
     def propose(self, replica: Replica, stamp: tuple[int, int], needed_from: LogIndex, held_bytes_max: int) -> bool:
-        """Whether there is a proposal for `replica`, which is led here. `stamp`: that of a draft made now."""
+        """Propose a target for `replica`, which this node leads, if one is due. Return whether it was proposed. `stamp`
+        is the stamp of a proposal made now."""
         machine, wanted = replica.machine, self.settings.get(replica.id)
         if wanted is None or replica.id in self._proposed or not isinstance(machine, PartitionMachine):
             return False
@@ -182,7 +186,8 @@ class Compactor:
         return following(target, before, index, gone, wall_ms)
 
     def _most(self, group_id: GroupId, machine: PartitionMachine) -> Offset:
-        """What queue groups have on their hands, or put off, is put aside before: it would hold the rest back."""
+        """Return the highest possible target. Messages that queue groups have leased or delayed are copied out of the
+        log first, because they would hold back compaction."""
         most, queues = machine.compactable_before(), machine.queues
         if queues and most < (idle := min(machine.last_stable_offset, queues.done_below())):
             self._hold(group_id, idle)
@@ -190,8 +195,8 @@ class Compactor:
 
 
 class Expiry:
-    """Removes what is too old, or too much, for topics that compact *and* delete, from the bases of partitions that
-    this node leads. Older than any entry of the log, it has to go before anything of that does."""
+    """Applies retention to the compacted segments of the partitions that this node leads, for topics that both compact
+    and delete. A segment is older than every log entry, so its records have to be removed first."""
 
     INTERVAL_S = 5.0
 
@@ -200,11 +205,11 @@ class Expiry:
         self._reader = reader
         self._clock = clock
         self._oldest: dict[Generation, Offset] = {}
-        """The first record that each base had at the last check. Records are only added after it, so the next check
+        """The first record that each segment had at the last check. Records are only added after it, so the next check
         starts there and does not pass the rows of replaced records again."""
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Check the segments periodically until cancelled."""
         while True:
             await next_turn(self.INTERVAL_S)
             led = self._replicas.led.items()
@@ -217,7 +222,7 @@ class Expiry:
                 await self.expire(group_id)
 
     async def expire(self, group_id: GroupId) -> bool:
-        """Whether there is a proposal for the group."""
+        """Propose a trim if the group's segment has expired records, and return whether one was proposed."""
         replica, retention = self._replicas.group(group_id), self._replicas.maintenance.retention(group_id)
         segment = None if replica is None else replica.compaction_state.segment
         if replica is None or not retention or segment is None or not segment.records or not replica.can_serve():
@@ -234,7 +239,7 @@ class Expiry:
             work = partial(expired_before, generation=generation, until_ms=until_ms, spare=spare, begin=begin)
             start = await self._reader.read(work, generation, "a base")
         except RaftmqError:
-            return False  # whoever folds, or reads, meets it too
+            return False  # the log cleaner or a reader will run into the same error
         if self._replicas.group(group_id) is not replica or not replica.can_serve():
             return False
         kept_from = self._replicas.maintenance.consumed_positions.kept_from(group_id, self._clock.tick())

@@ -1,30 +1,29 @@
-"""The base of one replica: how records move into it from the log, and how they are read.
+"""The compacted segment of a replica: how records move into it from the log, and how they are read.
 
-What it holds is a pure function B(F, T, L) of the log and of three offsets, which only grow
-(``records.base.SegmentRow``):
+Its content is a pure function B(F, T, L) of the log and of three offsets that only grow (``SegmentRow``):
 
-- F (`before`): of the records before F, the newest of each key, and those without a key;
-- T (`deletions_before`, at most F): but no deletion before T;
-- L (`log_start`): and nothing before L.
+- F (`before`): it holds the latest record per key among the records before F, and the records without a key;
+- T (`deletions_before`, at most F): it holds no tombstone before T;
+- L (`log_start`): it holds nothing before L.
 
-Records of aborted transactions are no records here, and neither are the ends of transactions.
+Records of aborted transactions and transaction markers do not count as records here.
 
-**Why the steps do not matter.** Each step raises one of the three, and B after it follows from B before it and from the
-log's entries between the old F and the new one, which are still there. For a key k:
+**Why the result does not depend on the steps.** Each step raises one of the three offsets. The new B follows from the
+old B and from the log entries between the old and the new F, which are still there. For a key k:
 
-- *F rises.* If k was written in between, the newest of those writes is the newest of all, and replaces whatever B had.
-  Else nothing changes. It does not matter that B may lack older records of k (deletions before T, anything before L):
-  they would lack in the new B as well, since T and L have not fallen, or be replaced.
-- *T rises.* The deletions between the old T and the new one go. Such a deletion was the newest record of its key, so
-  there is nothing older that would come back.
-- *L rises.* The same, for all records between the old L and the new one.
+- *F rises.* If k was written in between, the latest of those writes is the latest of all, and replaces whatever B had.
+  Otherwise nothing changes. It does not matter that B may lack older records of k (tombstones before T, anything before
+  L): they would either be replaced, or be missing from the new B as well, since T and L have not fallen.
+- *T rises.* The tombstones between the old and the new T are removed. Such a tombstone was the latest record of its
+  key, so there is no older record that could reappear.
+- *L rises.* The same holds for all records between the old and the new L.
 
-So any order of steps, cut into slices anywhere, also within a batch, leads to the same records. Slices are one write
-each: the changes, the row, and the removal of the entries that have moved as a whole. A process that dies leaves a base
-that is right for its row, and goes on from there.
+So any order of steps, cut into slices at any point, even within a batch, leads to the same records. Each slice is one
+write: the changed records, the segment's row, and the removal of the entries that have moved completely. A crash leaves
+a segment that is correct for its row, and the next process resumes from there.
 
-Everything here runs beside the event loop, on a thread that reads: nothing is written. The slice that comes out of it
-is written by the replica's next round, if nothing has changed under it (``replica.compaction.cleaner``).
+Everything in this module runs on a reader thread and writes nothing. The replica's next round writes the resulting
+slice, provided that the segment and the log start have not changed meanwhile (``cleaner``).
 """
 
 from __future__ import annotations
@@ -68,12 +67,12 @@ from raftmq.node.interfaces import BatchRow, StorageError, Store
 from raftmq.v1 import types_pb2
 
 SLICE_BYTES = 512 * 1024
-"""Of entries that are read at once."""
+"""Size of the entries that are read for one slice."""
 CHANGES_MAX = 1_000
-"""Records that one slice puts into a base, or takes out of it beside those that it replaces: a few milliseconds for the
-thread that writes, which others wait for."""
+"""Maximum number of records that one slice adds to a segment or removes from it, not counting those that it replaces.
+This takes the storage thread a few milliseconds, during which other writes wait."""
 BREATHE_EVERY = 32
-"""Records between two moments at which others get the interpreter."""
+"""Number of records after which the GIL is released."""
 
 Rows = list[tuple[bytes, bytes | None]]
 Breathe = Callable[[], None]
@@ -81,36 +80,36 @@ Breathe = Callable[[], None]
 
 @frozen
 class CompactionStep:
-    """One step for the base of a replica, as it was when this was made: exactly one of the three is to rise."""
+    """One compaction step, planned against the segment as it was at that time. It raises exactly one of F, T and L."""
 
     generation: Generation
     segment: SegmentRow
     first: LogIndex
     """First entry of the log."""
     end: LogIndex = LogIndex(0)
-    """F: entries before this one are to move. 0: T or L rises."""
+    """When F rises, the entries before this index move. It is 0 when T or L rises."""
     before: Offset = Offset(0)
-    """F: no record from here on may move."""
+    """When F rises, no record at or after this offset may move."""
     aborted: tuple[Aborted, ...] = ()
-    """F: those that have records in these entries."""
+    """When F rises, the aborted transactions that have records in the moved entries."""
     deletions_before: Offset = Offset(0)
     log_start: Offset = Offset(0)
 
 
 @frozen
 class Slice:
-    """What comes of an order: a part of it at least, or all."""
+    """The result of a compaction step, which covers all of the step or its first part."""
 
     order: CompactionStep
     segment: SegmentRow
     rows: tuple[tuple[bytes, bytes | None], ...]
-    """Changes of the base, its own row among them."""
+    """Changes to the segment, including its own row."""
     last: LogEntry | None = None
-    """The last entry whose records have all moved: it and those before it leave the log."""
+    """The last entry whose records have all moved. It is removed from the log with all earlier entries."""
 
 
 def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
-    """The base of a generation. None: it has none. Raises StorageError."""
+    """Return the segment row of a generation, or None if it has no segment. Raises StorageError."""
     (row,) = store.held_values(generation, [ROW])
     try:
         return None if row is None else SegmentRow.decode(row)
@@ -119,7 +118,7 @@ def read_segment(store: Store, generation: Generation) -> SegmentRow | None:
 
 
 def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: None) -> Slice:
-    """Compute the next slice of `order`. `breathe` is called every now and then. Raises StorageError."""
+    """Compute the next slice of `order`. `breathe` is called periodically. Raises StorageError."""
     try:
         if order.log_start > order.segment.log_start:
             return _SliceBuilder(store, order, breathe).without_start()
@@ -131,7 +130,7 @@ def make_slice(store: Store, order: CompactionStep, breathe: Breathe = lambda: N
 
 
 class _SliceBuilder:
-    """One slice in the making."""
+    """Computes one slice."""
 
     def __init__(self, store: Store, order: CompactionStep, breathe: Breathe) -> None:
         self._store = store
@@ -139,14 +138,14 @@ class _SliceBuilder:
         self._breathe = breathe
         self._rows: Rows = []
         self._records = self._bytes = self._digest = 0
-        """What the base gains."""
+        """Net changes to the segment's totals."""
         self._steps = 0
 
     # -- F -----------------------------------------------------------------------------------------------------------
 
     def with_entries(self) -> Slice:
-        """Move what the next entries hold. First they are reduced to the newest record of each key, so that a key which
-        is written again and again costs the base one change a slice."""
+        """Move the records of the next entries. They are first reduced to the latest record per key, so that a
+        frequently written key costs only one change per slice."""
         order = self._order
         moving = _MovedRecords(order)
         last: LogEntry | None = None
@@ -162,14 +161,14 @@ class _SliceBuilder:
         return self._done(replace(order.segment, before=moving.before), last)
 
     def _put(self, moving: _MovedRecords) -> None:
-        """The one part that is done for each record that stays: it calls as little as it can."""
+        """Add the surviving records. This loop runs once per record, so it makes as few calls as possible."""
         found = list(moving.newest.items())
         keys = [hash_of_key(key) for key, _ in found]
         olds = self._store.held_values(self._order.generation, [KEY + key for key in keys])
         put, log_start, size, digests = self._rows.append, self._order.segment.log_start, 0, 0
         for number, (key, (_, place), old) in enumerate(zip(keys, found, olds, strict=True)):
             if place.offset < log_start:
-                continue  # what it has replaced was older, and is gone
+                continue  # the record that it replaced was older, and is already gone
             if old is not None:
                 self._drop(KeyIndexEntry.decode(old))
             record = place.records[place.position]
@@ -194,14 +193,14 @@ class _SliceBuilder:
             self._add(offset, value, hash_of_record(offset, value), entry.count)
 
     def _add(self, offset: Offset, value: bytes, digest: bytes, count: int = 1) -> None:
-        """Of a record without a key, or of a batch."""
+        """Add a record without a key, or a whole batch."""
         if offset >= self._order.segment.log_start:
             self._rows.append((record_key(offset), value))
             self._count(count, len(value), digest)
             self._step()
 
     def _drop(self, old: KeyIndexEntry) -> None:
-        """The record, but not the row of its key."""
+        """Remove a record, but not its row in the key index."""
         self._count(-1, -old.size, old.hash)
         self._rows.append((record_key(old.offset), None))
         if old.is_deletion:
@@ -210,7 +209,7 @@ class _SliceBuilder:
     # -- T and L -----------------------------------------------------------------------------------------------------
 
     def without_deletions(self) -> Slice:
-        """Take out the next deletions that have been there long enough."""
+        """Remove the next tombstones that have been kept long enough."""
         order = self._order
         found = self._range(DELETION, order.segment.deletions_before, order.deletions_before)
         keys = [KEY + key for _, key in found]
@@ -226,7 +225,7 @@ class _SliceBuilder:
         return self._done(replace(order.segment, deletions_before=reached))
 
     def without_start(self) -> Slice:
-        """Take out the next records that lie before the start of the log."""
+        """Remove the next records below the log start offset."""
         order = self._order
         found = self._range(RECORD, order.segment.log_start, order.log_start)
         for offset, value in found:
@@ -244,7 +243,7 @@ class _SliceBuilder:
         return self._done(replace(order.segment, log_start=reached))
 
     def _range(self, kind: bytes, begin: Offset, end: Offset) -> list[tuple[Offset, bytes]]:
-        """The first rows of a kind from `begin` to `end`."""
+        """Return up to ``CHANGES_MAX`` rows of one kind from `begin` to `end`."""
         found: list[tuple[Offset, bytes]] = []
         row_key = record_key if kind == RECORD else deletion_key
         for key, value in self._store.held(self._order.generation, row_key(begin), row_key(end)):
@@ -272,7 +271,7 @@ class _SliceBuilder:
 
 
 class _Place(NamedTuple):
-    """Where a record is that may have to move: most are replaced before anybody has to look at them."""
+    """The location of a record that may have to move. Most records are replaced before they have to be decoded."""
 
     offset: Offset
     wall_ms: int
@@ -281,13 +280,13 @@ class _Place(NamedTuple):
 
 
 class _MovedRecords:
-    """What entries, taken one after the other, give to a base: at most ``CHANGES_MAX`` records."""
+    """Collects at most ``CHANGES_MAX`` records for a segment from consecutive entries."""
 
     def __init__(self, order: CompactionStep) -> None:
         self.before = order.segment.before
-        """F, as it is after what was taken. It may lie within an entry."""
+        """The value of F after the collected records. It may lie within an entry."""
         self.newest: dict[bytes, _Place] = {}
-        """By key."""
+        """The latest record per key."""
         self.without_key: list[_Place] = []
         self.unreadable: list[LogEntry] = []
         self._aborted: dict[ProducerId, list[Aborted]] = {}
@@ -295,14 +294,14 @@ class _MovedRecords:
             self._aborted.setdefault(one.producer_id, []).append(one)
 
     def add(self, entry: LogEntry) -> bool:
-        """Take as many of the entry's records as there is room for. Returns whether that is all of them."""
+        """Collect as many of the entry's records as fit, and return whether all of them did."""
         if entry.next_offset <= self.before:
             return True
         header = types_pb2.BatchHeader.FromString(entry.inline)
         if self._counts(header, entry.base_offset):
             try:
                 record_set, raw = open_record_set(header, entry.payload)
-            except RaftmqError:  # as its producer has sent it
+            except RaftmqError:  # keep the batch as its producer sent it
                 self.unreadable.append(entry)
             else:
                 return self._take(entry, record_set.records, decode_keys(record_set, raw))
@@ -310,7 +309,7 @@ class _MovedRecords:
         return True
 
     def _counts(self, header: types_pb2.BatchHeader, offset: Offset) -> bool:
-        """Whether it has records, and they are committed. All transactions of the log up to here are decided."""
+        """Return whether the batch has committed records. All transactions up to this point of the log are decided."""
         if header.flags & FLAG_CONTROL:
             return False
         return not header.flags & FLAG_TRANSACTIONAL or not any(
@@ -345,11 +344,11 @@ class _MovedRecords:
 
 @frozen
 class SegmentRead:
-    """What a reader gets."""
+    """The result of reading from a compacted partition."""
 
     batches: list[BatchRow]
     next_offset: Offset
-    """Where it goes on: where the last batch ends, or, if there is none, behind what was replaced."""
+    """The offset to read next: the end of the last batch or, without batches, the offset after the replaced records."""
 
 
 def read_records(
@@ -362,11 +361,12 @@ def read_records(
     *,
     exact_times: bool = False,
 ) -> SegmentRead:
-    """Batches from `offset` on, of the base, or, where that ends before, of the log up to `end`; one at least, if there
-    is any, then until there are `max_bytes`. `term`: batches of the base have that of the log's first entry.
-    `exact_times`: see ``sparse_batches``.
+    """Read batches from `offset` on: from the segment, or from the log up to `end` if the segment ends before `offset`.
 
-    While this looks into the log, what it looks for may move into the base: then it is there. Raises StorageError.
+    Returns at least one batch if there is any, and further ones up to `max_bytes`. Batches of the segment are given
+    `term`, the term of the log's first entry. See ``sparse_batches`` for `exact_times`.
+
+    Records may move into the segment while the log is being read. They are then read from there. Raises StorageError.
     """
     from_segment = partial(read_segment_records, store, generation, offset, max_bytes, term, exact_times=exact_times)
     found = from_segment()
@@ -387,10 +387,11 @@ def read_records(
 def read_segment_records(
     store: Store, generation: Generation, offset: Offset, max_bytes: int, term: Term, *, exact_times: bool = False
 ) -> SegmentRead | None:
-    """The same, of the base alone. None: it does not reach so far.
+    """Like ``read_records``, but read only the segment. Return None if it ends at or before `offset`.
 
-    The base may change while it is read. Its row is read first, and no record behind it is given out. Whatever was
-    replaced since, was replaced by a record behind it, which the reader has yet to come to.
+    The segment may change during the read. Its row is read first, and no record past the end given in that row is
+    returned. Any record that was replaced since then was replaced by one past that end, which the reader has yet to
+    reach.
     """
     segment = read_segment(store, generation)
     if segment is None or offset >= segment.before:
@@ -415,14 +416,14 @@ def read_segment_records(
 
 
 def first_since(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
-    """The first record, of the base or the log, that was appended at `wall_ms` or later; None: there is none on disk.
-    Raises StorageError."""
+    """Return the offset of the first record in the segment or the log that was appended at `wall_ms` or later, or None
+    if there is none on disk. Raises StorageError."""
     found = _in_segment(store, generation, wall_ms)
     return store.offset_at(generation, wall_ms) if found is None else found
 
 
 def _in_segment(store: Store, generation: Generation, wall_ms: int) -> Offset | None:
-    """Times never fall from one record to the next, so it is found by halving."""
+    """Search the segment by bisection, which works because append times never decrease."""
     segment = read_segment(store, generation)
     if segment is None:
         return None
@@ -455,9 +456,9 @@ def oldest_record(store: Store, generation: Generation, begin: Offset) -> Offset
 
 
 def expired_before(store: Store, generation: Generation, until_ms: int, spare: int, begin: Offset) -> Offset:
-    """Where the log may begin so that no record of the base is left that was appended at `until_ms` or earlier, and
-    up to `spare` bytes are freed in all. 0: all of them may stay. No record lies before `begin`. Raises
-    StorageError."""
+    """Return the log start offset that removes every record of the segment appended at `until_ms` or earlier, and frees
+    up to `spare` bytes in total. Return 0 if all records may stay. No record lies before `begin`. Raises StorageError.
+    """
     start = Offset(0)
     for count, (key, value) in enumerate(store.held(generation, record_key(begin), KEY)):
         try:
@@ -472,14 +473,14 @@ def expired_before(store: Store, generation: Generation, until_ms: int, spare: i
 
 
 EXPIRED_MAX = 100_000
-"""Records that one trim removes from a base. The others follow."""
+"""Maximum number of records that one trim removes from a segment. Later trims remove the rest."""
 
 
-# -- on its way to another replica -----------------------------------------------------------------------------------
+# -- transfer to another replica -------------------------------------------------------------------------------------
 
 
 class SegmentStore(Protocol):
-    """The part of a store in which bases lie."""
+    """The part of a store that holds compacted segments."""
 
     def held(self, generation: Generation, begin: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]: ...
 
@@ -487,8 +488,8 @@ class SegmentStore(Protocol):
 def read_part(
     store: SegmentStore, generation: Generation, offset: Offset, max_bytes: int
 ) -> tuple[tuple[Offset, bytes], ...]:
-    """Records of the base from `offset` on, as they lie there: one at least, if there is any, then until there are
-    `max_bytes`. Raises StorageError."""
+    """Return the segment's records from `offset` on, in stored form: at least one if there is any, and further ones up
+    to `max_bytes`. Raises StorageError."""
     found: list[tuple[Offset, bytes]] = []
     size = 0
     for key, value in store.held(generation, record_key(offset), KEY):
@@ -500,10 +501,10 @@ def read_part(
 
 
 class IncomingSegment:
-    """A base that comes from another replica, or from a backup, record by record."""
+    """Receives and verifies a compacted segment from another replica or from a backup."""
 
     def __init__(self, row: bytes) -> None:
-        """`row`: as the source has it. Raises CorruptEntry."""
+        """`row` is the segment row at the source. Raises CorruptEntry if it cannot be decoded."""
         with _as_entries():
             self.row = SegmentRow.decode(row)
         self._so_far = replace(self.row, records=0, size=0, digest=0)
@@ -511,11 +512,11 @@ class IncomingSegment:
 
     @property
     def is_empty(self) -> bool:
-        """Whether none of its records have come."""
+        """Whether no records have arrived yet."""
         return not self._so_far.records
 
     def take(self, records: Sequence[tuple[Offset, bytes]]) -> tuple[tuple[bytes, bytes | None], ...]:
-        """The rows to write for the next records. Raises CorruptEntry where they cannot be records of this base."""
+        """Return the rows to write for the next records. Raises CorruptEntry if they cannot belong to this segment."""
         rows: Rows = []
         with _as_entries():
             for offset, value in records:
@@ -535,14 +536,14 @@ class IncomingSegment:
         return tuple(rows)
 
     def finish(self) -> tuple[bytes, bytes]:
-        """No more records will come: the row of the base. Raises CorruptEntry where they are not all, or others."""
+        """Return the segment's row after the last record. Raises CorruptEntry if records are missing or different."""
         if self._so_far != self.row:
             raise CorruptEntry(f"the records of a base are {self._so_far}, not {self.row}")
         return ROW, self.row.encode()
 
 
 def _record(content: bytes) -> types_pb2.Record:
-    """Raises CorruptBase."""
+    """Parse a stored record, or raise CorruptSegment."""
     try:
         return types_pb2.Record.FromString(content)
     except DecodeError:
@@ -551,7 +552,7 @@ def _record(content: bytes) -> types_pb2.Record:
 
 @contextmanager
 def _as_entries() -> Iterator[None]:
-    """What is wrong with a base that was sent is told as what is wrong with entries."""
+    """Convert CorruptSegment to CorruptEntry, so that a damaged transfer is reported like damaged entries."""
     try:
         yield
     except CorruptSegment as error:

@@ -1,4 +1,4 @@
-"""Small requests to one partition that share an entry of its log."""
+"""Combines small requests to one partition into a shared log entry."""
 
 from __future__ import annotations
 
@@ -8,57 +8,57 @@ from raftmq.errors import DeadlineExceeded, Outcome
 from raftmq.node.replica.leader.append import Acks, PendingAppend
 
 COUNT_MAX = 10_000
-"""Most records that share an entry; one request alone may hold more."""
+"""Maximum number of records in a shared entry. A single request may hold more."""
 
 LINGER_FROM = 4
-"""Requests; an entry for fewer does not linger."""
+"""An entry lingers only if at least this number of requests share it."""
 LINGER_STEP_MIN = 2
 LINGER_MAX = 20
-"""Ticks that an entry lingers at most, however long the previous one took."""
+"""Maximum number of ticks that an entry lingers, however long the previous one took."""
 
 
 class BatchAccumulator:
-    """Small requests that become one entry: a leader accumulates what arrives for a partition while an earlier entry of
-    its kind is not yet committed.
+    """Collects the small requests that arrive for a partition while the previous shared entry is uncommitted.
 
         requests ──add──> accumulator ──drain──> one batch, one entry ──> a pending ack for each request
 
-    An entry costs every node a write, every peer a message, and both an answer, however small it is. So records
-    that come without a batch, a sequence or an id of their own do not get an entry each: while one shared entry is not
-    committed, the next is filled. A lone producer never waits; sixty-four of them share what a handful of entries cost.
+    However small an entry is, it costs a write on every node, and a message and a response for every peer. So records
+    without a batch, a sequence or an id of their own share entries: while one shared entry is uncommitted, the next one
+    is filled. A single producer never waits, and 64 producers share the cost of a handful of entries.
 
-    Many producers keep the leader so busy with their calls that few calls have got through when the previous entry is
-    committed. Then the next one lingers while more requests keep coming, up to twice as long as the previous entry took
-    to its commit: an entry costs the leader as much as the calls of eight producers. Those who shared the previous
-    entry are answered at one moment and most likely come again: the first of them does not get an entry to itself, and
-    once as many are here, the entry lingers no longer.
+    With many producers, the leader is so busy with calls that only a few have arrived by the time the previous entry
+    commits. The next entry then lingers while requests keep arriving, for up to twice the commit latency of the
+    previous entry, because an entry costs the leader as much as the calls of eight producers. The producers that shared
+    the previous entry are acknowledged together and will probably send again. So the first of them does not get an
+    entry to itself, and the entry stops lingering once the same number of requests has arrived.
     """
 
     def __init__(self) -> None:
         self._appends: list[PendingAppend] = []
         self._count = self._bytes = 0
         self.is_urgent = False
-        """A producer waits for the leader's own disk at most: its entry waits for no commit."""
+        """Whether a request has acks LEADER or NONE, so that the entry must not wait for the previous commit."""
         self.deadline: Tick | None = None
-        """When the first of the requests runs out of time."""
+        """The earliest deadline of the requests."""
         self.look_at: Tick | None = None
         """When to check whether more requests have come, while the entry lingers."""
         self._linger_ends = Tick(0)
         self._count_at_look = 0
         self._expected = COUNT_MAX
-        """With so many requests the entry lingers no longer."""
+        """The entry stops lingering at this number of requests."""
 
     def __len__(self) -> int:
         return len(self._appends)
 
     def fits(self, records: Sized, max_bytes: int) -> bool:
-        """`records` may be added: the batch stays within `max_bytes`, its header included. A request is never split."""
+        """Return whether the batch stays within `max_bytes`, including its header, if `records` are added. A request is
+        never split."""
         return not self._appends or (
             self._count + records.count <= COUNT_MAX and self._bytes + records.size + HEADER_BYTES <= max_bytes
         )
 
     def add(self, append: PendingAppend) -> bool:
-        """Returns whether ``deadline`` has moved."""
+        """Add a request, and return whether ``deadline`` has changed."""
         request = append.request
         self._appends.append(append)
         self._count += request.records.count
@@ -70,7 +70,7 @@ class BatchAccumulator:
         return is_first
 
     def drain(self) -> list[PendingAppend]:
-        """All requests; the accumulator is empty afterwards."""
+        """Remove and return all requests."""
         appends, self._appends = self._appends, []
         self._count = self._bytes = 0
         self.is_urgent, self.deadline, self.look_at = False, None, None
@@ -78,14 +78,16 @@ class BatchAccumulator:
 
     @property
     def is_lingering(self) -> bool:
-        """Nothing is to be done before ``look_at``."""
+        """Whether the entry is waiting for more requests until ``look_at``."""
         return self.look_at is not None and not self.is_urgent and len(self._appends) < self._expected
 
     def lingers(self, now: Tick, commit_ticks: int, shared_by: int) -> bool:
-        """Whether an entry that could be appended now waits for more requests. If so, ask again at ``look_at``.
+        """Return whether an entry that could be appended now should wait for more requests. If so, call again at
+        ``look_at``.
 
-        `commit_ticks`: how long the previous entry took to its commit; the next request must come within half of that.
-        `shared_by`: how many requests shared the previous entry, if it was committed only just now; else 0.
+        `commit_ticks` is the commit latency of the previous entry; the next request must arrive within half of it.
+        `shared_by` is the number of requests that shared the previous entry if it has only just committed, and
+        otherwise 0.
         """
         count = len(self._appends)
         if self.look_at is None:
@@ -103,7 +105,7 @@ class BatchAccumulator:
         return now < self._linger_ends
 
     def expire(self, now: Tick) -> None:
-        """Answer every request whose deadline has passed: nothing was appended."""
+        """Fail every request whose deadline has passed, with outcome NOT_APPLIED."""
         if self.deadline is None or self.deadline > now:
             return
         for append in self.drain():

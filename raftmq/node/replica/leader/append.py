@@ -1,4 +1,4 @@
-"""Appending to a partition: the request, the acknowledgement it waits for, and the replicas that are in sync."""
+"""Append requests, their pending acknowledgements, and the set of in-sync replicas (ISR)."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ PERSISTED_NOTES = 4096
 
 
 class Acks(IntEnum):
-    """How far an entry must have come before its producer is answered. Numbers as in ``raftmq.v1.Acks``.
+    """The durability that an entry must reach before it is acknowledged. The values match ``raftmq.v1.Acks``.
 
         LEADER   the leader's own disk holds the entry
         QUORUM   the entry is committed and applied
@@ -44,7 +44,7 @@ class Acks(IntEnum):
 
 
 class Place(NamedTuple):
-    """Where the record of an id is, and since when."""
+    """The offset and append time of the record with a given id."""
 
     offset: Offset
     is_duplicate: bool
@@ -53,7 +53,7 @@ class Place(NamedTuple):
 
 @frozen
 class Ack:
-    """A positive answer. ``base_offset`` None: a duplicate so old that its offset is no longer known."""
+    """The acknowledgement of an append. ``base_offset`` is None for a duplicate whose offset is no longer known."""
 
     base_offset: Offset | None
     count: int
@@ -66,12 +66,12 @@ class Ack:
     sync_ms: int
     replication_ms: int
     places: Sequence[Place] = ()
-    """Of a batch with ids for its records: one for each that was sent. `count` is of those that were appended."""
+    """For a batch with record ids, one place per record sent. `count` includes only the appended records."""
 
 
 @dataclass(slots=True)
 class PendingAck:
-    """One producer that waits for its acknowledgement. ``done`` is called once, with the answer or the error."""
+    """A request that is waiting for its acknowledgement. ``done`` is called once, with the ``Ack`` or an error."""
 
     index: LogIndex
     term: Term
@@ -94,7 +94,7 @@ class PendingAck:
             self.done(answer)
 
     def expired(self, applied: LogIndex) -> DeadlineExceeded:
-        """What is known when the time is over and everything up to `applied` is committed."""
+        """Return the error for a missed deadline, given that all entries up to `applied` are committed."""
         if self.index <= applied:
             where = "" if self.base_offset is None else f" at offset {self.base_offset}"
             return DeadlineExceeded(
@@ -110,7 +110,7 @@ class PendingAck:
 
 
 class PendingAcks:
-    """All of one partition, on its leader."""
+    """The pending acknowledgements of one partition, kept by its leader."""
 
     def __init__(self) -> None:
         self._order = count()
@@ -121,13 +121,14 @@ class PendingAcks:
         }
         self._deadlines: list[tuple[Tick, int, PendingAck]] = []
         self._persisted: deque[tuple[LogIndex, Tick]] = deque(maxlen=PERSISTED_NOTES)
-        """(index, when the leader's disk had it), newest last: for what receipts say of the time taken."""
+        """Pairs of an index and the time when the leader persisted it, newest last. Receipts take their timings from
+        it."""
 
     def __len__(self) -> int:
         return sum(map(len, self._heaps.values()))
 
     def has_up_to(self, acks: Acks, index: LogIndex) -> bool:
-        """Whether any at this level waits for an entry up to `index`."""
+        """Return whether any request at level `acks` is waiting for an entry up to `index`."""
         heap = self._heaps[acks]
         return bool(heap) and heap[0][0] <= index
 
@@ -135,19 +136,19 @@ class PendingAcks:
         number = next(self._order)
         heappush(self._heaps[pending.acks], (pending.index, number, pending))
         if len(self._deadlines) > 64 and len(self._deadlines) > 4 * len(self):
-            # Most have long been answered: deadlines are far away, and answers are not.
+            # Most were acknowledged long before their deadline, so drop those from the heap.
             self._deadlines = [item for item in self._deadlines if not item[2].ended]
             heapify(self._deadlines)
         heappush(self._deadlines, (pending.deadline, number, pending))
 
     def deadline(self) -> Tick | None:
-        """When the next one runs out of time."""
+        """Return the earliest deadline of the pending requests."""
         while self._deadlines and self._deadlines[0][2].ended:
             heappop(self._deadlines)
         return self._deadlines[0][0] if self._deadlines else None
 
     def reached(self, acks: Acks, index: LogIndex) -> list[PendingAck]:
-        """Take out those at this level up to `index`, in log order; the caller ends them."""
+        """Remove and return the requests at level `acks` up to `index`, in log order. The caller completes them."""
         heap = self._heaps[acks]
         taken: list[PendingAck] = []
         while heap and heap[0][0] <= index:
@@ -157,24 +158,25 @@ class PendingAcks:
         return taken
 
     def persisted(self, index: LogIndex, now: Tick) -> None:
-        """The leader's disk holds everything up to `index`."""
+        """Record that the leader has persisted all entries up to `index`."""
         if not self._persisted or self._persisted[-1][0] < index:
             self._persisted.append((index, now))
 
     def persisted_at(self, index: LogIndex, now: Tick) -> Tick:
-        """When the leader's disk had `index`; `now` if it is not known any more or not yet."""
+        """Return when the leader persisted `index`, or `now` if that is not known."""
         position = bisect_left(self._persisted, index, key=lambda note: note[0])
         return self._persisted[position][1] if position < len(self._persisted) else now
 
     def expire(self, now: Tick, applied: LogIndex) -> None:
-        """End every one whose deadline has passed."""
+        """Fail every request whose deadline has passed."""
         while self._deadlines and self._deadlines[0][0] <= now:
             pending = heappop(self._deadlines)[2]
             if not pending.ended:
                 pending.end(pending.expired(applied))
 
     def lose_leadership(self, hint: str, applied: LogIndex) -> None:
-        """End all of them. What is beyond `applied` another leader may keep or not; the rest is committed."""
+        """Fail all requests. Entries up to `applied` are committed; the next leader may or may not keep the later
+        ones."""
         for heap in self._heaps.values():
             for _, _, pending in heap:
                 error: RaftmqError = LeadershipLost(
@@ -187,42 +189,42 @@ class PendingAcks:
 
 
 Done = Callable[[Ack | RaftmqError], None]
-"""Called once, with the acknowledgement or the error. It may be called in the middle of a round, so it only takes note
-of the answer."""
+"""Called once, with the acknowledgement or the error. It may be called in the middle of a round, so it only records the
+result."""
 
 
 @frozen
 class TopicLimits:
-    """What the settings of a topic, and of its queue groups, ask of each append."""
+    """The limits that the settings of a topic and its queue groups place on each append."""
 
     min_in_sync: int
     max_batch_bytes: int
-    """Of an entry that plain records of several requests share. A batch was checked when it was parsed."""
+    """Maximum size of a shared entry. The size of a client's batch is checked when it is parsed."""
     depth: DepthLimit = NO_LIMIT
-    """How deep the partition may be."""
+    """The depth limit of the partition."""
     queue_groups: Sequence[QueueGroupRecord] = ()
-    """Those that apply back-pressure to producers."""
+    """The queue groups that apply backpressure to producers."""
 
 
 @frozen
 class AppendRequest:
-    """Records for one partition, and on which terms they are appended."""
+    """Records for one partition, with the conditions for appending them."""
 
     records: CheckedBatch | PlainRecords
     """A batch gets an entry of its own; plain records may share one with those of other requests."""
     acks: Acks
     limits: TopicLimits
     expected_offset: Offset | None = None
-    """Append only if the first record gets this offset; else UnexpectedOffset. For a batch."""
+    """For a batch, append only if its first record gets this offset, and otherwise raise UnexpectedOffset."""
     settled: Sequence[Settle] = ()
-    """Messages of queue groups that are settled in the same entry as this batch: both count, or neither."""
+    """Queue messages that are settled atomically with this batch, in the same entry."""
     enlistment: Enlistment | None = None
-    """Of the first batch of a transaction: see ``transactions.Enlistments``."""
+    """Set for the first batch of a transaction. See ``transactions.Enlistments``."""
 
 
 @frozen
 class PendingAppend:
-    """A request that has reached its leader, and is answered through ``done``."""
+    """A request that has reached the leader. Its result is passed to ``done``."""
 
     request: AppendRequest
     arrived: Tick
@@ -231,24 +233,24 @@ class PendingAppend:
 
 
 class InSyncSet:
-    """Which replicas are in sync. The set delays answers; it never decides what is committed: the Raft majority does.
+    """Tracks the in-sync replicas (ISR) for one term of one leader.
 
-    The leader notes when its log grew. A voter is in sync while it holds, durably, what the leader's log held
-    ``lag_max`` ago; it leaves at once when its process is known to be dead. In a new term a voter counts towards
-    ``min_in_sync_replicas`` only once it holds the term's no-op, and a wait for *all* counts every voter that is not
-    known to be dead until it has had ``lag_max`` of the term to catch up: a new leader does not know yet who was in
-    sync, and must not answer ALL on a guess.
+    The set only delays acknowledgements. The Raft majority alone decides what is committed.
 
-    Where more arrives than the disks can write, or the machines are busy with something else, no follower holds what
-    the log held ``lag_max`` ago, and all would leave although each does what it can. So the time that the newest commit
-    took is added. Whoever is as quick as the majority stays, and producers wait; only when nothing was committed for
-    ``lag_max`` those that are waited for leave, and producers are refused.
+    The leader records when its log grows. A voter is in sync while it durably holds what the leader's log held
+    ``lag_max`` ago, and leaves the set at once when its process is known to be dead. In a new term, a voter counts
+    towards ``min_in_sync_replicas`` only once it holds the term's no-op, whose index is ``noop_index``. Acks ALL waits
+    for every voter that is not known to be dead until it has had ``lag_max`` of the term to catch up: a new leader does
+    not know yet who was in sync, and must not acknowledge ALL on a guess.
 
-    For one term of one leader. ``noop_index`` is the index of the term's first entry.
+    When more arrives than the disks can write, or the machines are busy, no follower holds what the log held
+    ``lag_max`` ago, and all would leave the set although each works as fast as it can. So the latency of the latest
+    commit is added to ``lag_max``. Replicas that are as fast as the majority stay in the set, and producers wait. Only
+    when nothing has been committed for ``lag_max`` do the lagging replicas leave, and producers are rejected.
     """
 
     GRAIN = 10
-    """Growth is noted once per so many ticks: the queue stays short under any load."""
+    """Growth is recorded at most once in this number of ticks, which keeps the queue short under any load."""
 
     def __init__(self, me: ReplicaId, followers: GroupFollowers, now: Tick, noop_index: LogIndex, lag_max: int) -> None:
         self._me = me
@@ -259,40 +261,41 @@ class InSyncSet:
         self._growth: deque[tuple[Tick, LogIndex]] = deque()
         """(tick, last index of the log since then), ascending in both."""
         self._uncommitted: deque[tuple[Tick, LogIndex]] = deque()
-        """The same, of what is not committed yet."""
+        """Like `_growth`, for the entries that are not committed yet."""
         self._commit_took = 0
         self._floor = noop_index
 
     def grew(self, now: Tick, last_index: LogIndex) -> None:
-        """The log ends at `last_index` now."""
+        """Record that the log now ends at `last_index`."""
         if not self._uncommitted:
             self._commit_took = 0
         for growth in (self._growth, self._uncommitted):
             if growth and now - growth[-1][0] < self.GRAIN:
-                # Folding into the newest note dates this growth a little early: a replica may leave up to GRAIN sooner.
+                # Merging into the newest sample dates this growth a little early: a replica may leave up to GRAIN
+                # sooner.
                 growth[-1] = (growth[-1][0], last_index)
             else:
                 growth.append((now, last_index))
 
     def committed(self, now: Tick, index: LogIndex) -> None:
-        """The log is committed up to `index`."""
+        """Record that the log is committed up to `index`."""
         while self._uncommitted and self._uncommitted[0][1] <= index:
             self._commit_took = now - self._uncommitted.popleft()[0]
 
     @property
     def is_at_rest(self) -> bool:
-        """The log has not grown for so long that what a replica must hold stays what it is."""
+        """Whether the log has been idle for so long that ``floor`` no longer changes with time."""
         return not self._growth
 
     def floor(self, now: Tick) -> LogIndex:
-        """What a replica must hold to be in sync: the log's end ``lag_max`` ago, or longer where commits take long."""
+        """Return the index that an in-sync replica must hold: the log's end ``lag_max`` plus one commit latency ago."""
         growth, since = self._growth, now - self._lag_max - self._commit_took
         while growth and growth[0][0] <= since:
             self._floor = growth.popleft()[1]
         return self._floor
 
     def members(self, now: Tick) -> list[ReplicaId]:
-        """Voters in sync now, the leader among them."""
+        """Return the voters that are in sync, including the leader."""
         floor = self.floor(now)
         followers = self._followers
         return [
@@ -308,13 +311,13 @@ class InSyncSet:
         ]
 
     def leader_lags(self, now: Tick) -> bool:
-        """The leader's own disk lacks what a replica must hold to be in sync, and has had the time for it. It commits
-        with the disks of others all the same, and leads on; but what it appends stays in memory, and no producer with
-        acks ALL is answered."""
+        """Return whether the leader's own disk is too far behind to count as in sync, although it has had time to catch
+        up. Such a leader still commits with the disks of others and keeps leading, but what it appends stays in memory,
+        and no request with acks ALL is acknowledged."""
         return now - self._began >= self._lag_max and self._followers.match_index(self._me) < self.floor(now)
 
     def held_by_all(self, now: Tick) -> LogIndex:
-        """The highest index that every replica whom ALL must wait for holds durably."""
+        """Return the highest index that is durable on every replica that acks ALL must wait for."""
         settled = now - self._began >= self._lag_max
         floor = self.floor(now)
         followers = self._followers
@@ -336,14 +339,14 @@ def nodes_of(members: Iterable[ReplicaId]) -> tuple[NodeId, ...]:
 
 
 class GroupFollowers:
-    """What the leader of a group knows of its voters, by their answers and by what their nodes say."""
+    """The leader's view of a group's voters, from their responses and from their nodes' heartbeats."""
 
     def __init__(self, replica: Replica, nodes: NodeHeartbeats) -> None:
         self._replica = replica
         self._nodes = nodes
 
     def voters(self) -> Iterable[ReplicaId]:
-        """Sorted."""
+        """Return the voters in sorted order."""
         return self._replica.voters()
 
     def match_index(self, member: ReplicaId) -> LogIndex:
@@ -361,26 +364,26 @@ class GroupFollowers:
 
 @dataclass(slots=True)
 class Flow:
-    """What went through this node as the leader of one group, since the process began: added up by batch, never by
-    record."""
+    """Traffic counters of one group on this node as its leader, since the process started. They are updated per batch,
+    never per record."""
 
     batches: int = 0
     records: int = 0
     bytes: int = 0
-    """Of payloads: what compression left of the records."""
+    """Payload bytes after compression."""
 
 
 class Traffic:
-    """``Flow`` by group. Counts outlive the replica here, so that no sum of them ever falls."""
+    """Traffic counters by group. They outlive the local replica, so that their sums never decrease."""
 
     def __init__(self) -> None:
         self.produced: defaultdict[GroupId, Flow] = defaultdict(Flow)
-        """Acknowledged; without duplicates, which bring nothing new."""
+        """Acknowledged batches, not counting duplicates."""
         self.fetched: defaultdict[GroupId, Flow] = defaultdict(Flow)
         self.stages = {name: Histogram(SECONDS[2:]) for name in ("queue", "sync", "replication")}
-        """Of batches acknowledged with QUORUM or ALL, in seconds: as their receipts say, to the millisecond."""
+        """Latency per stage of batches with acks QUORUM or ALL, in seconds, to the millisecond as in their receipts."""
         self.acknowledgement = Histogram(SECONDS[2:])
-        """The same, all stages together."""
+        """The total latency of all stages."""
 
     def acknowledged(self, group: GroupId, batch: Sized, acks: Acks, ack: Ack) -> None:
         if ack.duplicate:
@@ -403,6 +406,6 @@ class Traffic:
             flow.bytes += len(row.payload)
 
     def forget(self, group: GroupId) -> None:
-        """The group is gone for good: its number is never used again."""
+        """Drop the counters of a deleted group. Its id is never used again."""
         self.produced.pop(group, None)
         self.fetched.pop(group, None)

@@ -1,4 +1,4 @@
-"""Which partitions that are led here have no room, and which group is to blame: for limits, the log and status."""
+"""Tracks which partitions led by this node are full and which group is behind, for limits, logging and status."""
 
 from __future__ import annotations
 
@@ -19,24 +19,25 @@ from raftmq.settings import Overflow
 _log = structlog.get_logger(__name__)
 
 LOG_EVERY_MS = 10_000
-"""A partition that is full is logged so often at most."""
+"""Minimum interval between log lines about the same full partition."""
 
 PartitionOf = Callable[[GroupId], tuple[str, PartitionId] | None]
-"""Topic and partition that a group replicates; None: not known here."""
+"""Returns the topic and partition that a Raft group replicates, or None if this node does not know them."""
 
 
 @frozen
 class Full:
-    """A partition had no room for records."""
+    """An overflow: records arrived while a partition was full."""
 
     at: Tick
     overflow: Overflow
     what: str
-    """What became of them: "refused" or "dropped"."""
+    """What happened to the records: "refused" or "dropped"."""
 
 
 class Backpressure:
-    """`partition_of` and `name_of_queue` give the names under which people know a partition and a queue group."""
+    """Supplies the depth limits for appends, and records and logs overflows. `partition_of` and `name_of_queue` return
+    the user-facing names of a partition and of a queue group."""
 
     def __init__(
         self,
@@ -50,7 +51,7 @@ class Backpressure:
         self.full: dict[tuple[GroupId, str], Full] = {}
         """The last overflow of each partition, and of each queue group by its name; the partition's own is under ""."""
         self.last_rejection: dict[GroupId, QueueFull] = {}
-        """What the first of the producers that wait for room was answered last: it holds for the others, too."""
+        """The latest error of the first producer blocked on each full partition. It also applies to those behind it."""
         self._positions = maintenance.consumed_positions
         self._clock = clock
         self._partition_of = partition_of
@@ -58,7 +59,7 @@ class Backpressure:
         self._logged_at: dict[tuple[GroupId, str], Tick] = {}
 
     def room(self, group_id: GroupId, request: AppendRequest, now: Tick) -> DepthContext | None:
-        """By what the request is judged; None: nothing is limited."""
+        """Return the limits and positions to check `request` against, or None if it has no depth limit."""
         limits = request.limits
         if not (limits.depth or limits.queue_groups):
             return None
@@ -71,7 +72,7 @@ class Backpressure:
         return DepthContext(limits.depth, low, self.overflows, kept_from, is_known, groups, settled, behind)
 
     def behind(self, group_id: GroupId) -> str:
-        """The group that is furthest behind in a partition, as people know it; empty: none, or its name is unknown."""
+        """Return the display name of the group that is furthest behind in a partition, or "" if none is known."""
         found = self._positions.furthest_behind(group_id)
         if isinstance(found, str) or found is None:
             return f"consumer group {found}" if found else ""

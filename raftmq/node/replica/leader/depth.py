@@ -1,18 +1,18 @@
-"""How deep a partition is, and what that means for a batch that wants in: decided by its leader, before anything is
-appended. Pure.
+"""Depth limits: the leader decides whether a batch fits in a partition before appending it. This module is pure.
 
     log        | trimmed |  read by all groups  |   depth: what counts   | the batch |
                          ^ log start            ^ low                    ^ end
 
-The depth is what lies between *low* and the end of the leader's log, committed or not. Low is the log's start, or where
-the slowest group is (``ConsumedPositions``). So without groups a limit bounds what is kept, like retention, but at the
-moment of each append; with groups it bounds how far consumers may fall behind. Transaction markers and aborted records
-do not count (``hidden``), nor does the compacted part of the log.
+The depth is the range from *low* to the end of the leader's log, committed or not. Low is the log start, or the
+position of the slowest group (``ConsumedPositions``). So without groups a limit bounds what is kept, like retention but
+enforced at each append. With groups it bounds consumer lag. Transaction markers and aborted records do not count
+(``hidden_offsets``), nor does the compacted part of the log.
 
-A queue group may have a limit of its own, on what it has before it (``group_depth``): a batch needs room there, too.
+A queue group may have its own limit on its backlog (``QueueGroupDepth``). A batch must fit within that limit too.
 
-A limit is strict: a leader knows no later start than its followers, and appends nothing that would exceed it. Hence on
-every replica, after each entry, the log from its start on is within the limit of the time (with policies that refuse).
+A limit is strict: a leader knows no later log start than its followers, and appends nothing that would exceed the
+limit. So with policies that reject, the log from its start on is within the limit then in force, on every replica and
+after each entry.
 """
 
 from __future__ import annotations
@@ -44,28 +44,28 @@ from raftmq.settings import DepthLimit, Overflow
 
 RETRY_AFTER_MS = 100
 _SHARE_BASE, _SHARE_WHOLE = PRIORITY_MAX + 2, 2 * (PRIORITY_MAX + 1)
-"""Priority p is taken up to (p + 11) / 20 of the limit; where nothing waits, up to all of it."""
+"""Priority p is accepted up to (p + 11) / 20 of the limit, or up to the whole limit if the partition is empty."""
 SAMPLED_UP_TO = 2
 """Samples are taken up to twice the limit."""
 
 
 class Overflows:
-    """What became of records that there was no room for, over all partitions of this node, since it started."""
+    """Counts the records that were rejected or dropped by depth limits on this node since it started."""
 
     def __init__(self) -> None:
         self.refused: Counter[tuple[GroupId, Overflow]] = Counter()
-        """Records refused with QUEUE_FULL, counted at each attempt."""
+        """Records rejected with QUEUE_FULL, counted at each attempt."""
         self.dropped: Counter[tuple[GroupId, Overflow]] = Counter()
-        """Records answered with OVERFLOW_DROPPED, or removed to make room."""
+        """Records dropped with OVERFLOW_DROPPED, or removed to make space for new ones."""
         self._listener: Callable[[GroupId, Overflow, str, int, str], None] = lambda *_: None
 
     def listen(self, listener: Callable[[GroupId, Overflow, str, int, str], None]) -> None:
-        """From now on `listener` hears of each overflow: the group, its policy, "refused" or "dropped", how many
-        records, and the queue group that has no room, or ""."""
+        """Call `listener` on each overflow with the group, the policy, "refused" or "dropped", the number of records,
+        and the name of the full queue group or ""."""
         self._listener = listener
 
     def refuse(self, group: GroupId, overflow: Overflow, records: int, queue: str = "") -> None:
-        """`queue`: the queue group that has no room; empty: the partition itself has none."""
+        """Count rejected records. `queue` names the full queue group, or is empty if the partition itself is full."""
         self.refused[group, overflow] += records
         self._listener(group, overflow, "refused", records, queue)
 
@@ -74,11 +74,11 @@ class Overflows:
         self._listener(group, overflow, "dropped", records, "")
 
     def passed_over(self, group: GroupId, overflow: Overflow, queue: str, records: int) -> None:
-        """A queue group lost records, and counts them itself: the partition has them still."""
+        """Report that a queue group skipped records. The group counts them itself, and the partition still has them."""
         self._listener(group, overflow, "dropped", records, queue)
 
     def forget(self, group: GroupId) -> None:
-        """The group is gone for good."""
+        """Drop the counters of a deleted group."""
         for counter in (self.refused, self.dropped):
             for key in [key for key in counter if key[0] == group]:
                 del counter[key]
@@ -86,37 +86,37 @@ class Overflows:
 
 @frozen
 class DepthContext:
-    """What a batch is judged by, beside the log."""
+    """The limits and consumer positions that a batch is checked against."""
 
     limit: DepthLimit
     low: Offset | None
-    """Where the slowest group is (``ConsumedPositions.lowest_unconsumed``)."""
+    """The position of the slowest group (``ConsumedPositions.lowest_unconsumed``)."""
     overflows: Overflows
     kept_from: Offset | None = None
     """Records from here on may not be dropped (``ConsumedPositions.kept_from``)."""
     is_known: bool = True
-    """`low` speaks for all groups. Otherwise nothing is dropped: who sends again may find room."""
+    """Whether `low` covers all groups. If not, nothing is dropped, because a retry may find that the batch fits."""
     groups: Sequence[QueueGroupDepth] = ()
-    """Queue groups that are to fall no further behind than so far."""
+    """Queue groups with a backlog limit of their own."""
     settled: int = 0
     """Messages of the partition that are acknowledged in the same entry as the batch, for whatever group."""
     behind: Callable[[], str] = str
-    """Names the group that is furthest behind, for error texts: called only where there is no room. Empty: none is."""
+    """Returns the name of the group that is furthest behind, or "". It is called only to build an error message."""
 
 
 class DepthLimiter:
-    """Admission by depth, of one term of leading one partition."""
+    """Admits batches by depth during one term of leading one partition."""
 
     def __init__(self, group: GroupId) -> None:
         self._group = group
         self._in_flight: deque[tuple[LogIndex, int]] = deque()
         self._in_flight_bytes = 0
         self._start = Offset(0)
-        """The latest start that a trim of this term brings; it is ahead of those that are applied."""
+        """The latest log start set by a trim of this term, which may not be applied yet."""
         self._turn = 0
 
     def appended(self, index: LogIndex, batch: CheckedBatch) -> None:
-        """`batch` was admitted, and is in the log."""
+        """Record that `batch` was admitted and appended."""
         self._in_flight.append((index, _stored(batch)))
         self._in_flight_bytes += _stored(batch)
 
@@ -130,17 +130,18 @@ class DepthLimiter:
         applied: LogIndex,
         wall_ms: int,
     ) -> Offset | None:
-        """Let `batch` pass; the start that the log must be trimmed to before, or None. `end`: of the log without it.
+        """Admit `batch`, and return the offset that the log must first be trimmed to, or None. `end` is the end of the
+        log without the batch.
 
-        Raises QueueFull, OverflowDropped, or MessageTooLarge where it would not even fit an empty partition.
+        Raises QueueFull or OverflowDropped, or MessageTooLarge if the batch would not fit even in an empty partition.
         """
         limit = room.limit
         while self._in_flight and self._in_flight[0][0] <= applied:
             self._in_flight_bytes -= self._in_flight.popleft()[1]
         low = min(end, max(log_start, self._start, room.low or Offset(0)))
         size = _stored(batch)
-        # Work under way comes to its end: a group that is over its limit (by a redrive, or a seek) could else be so for
-        # ever, where its workers acknowledge nothing without a result.
+        # Let work in progress finish. Otherwise a group that is over its limit (after a redrive or a seek) could stay
+        # there forever, if its workers acknowledge messages only together with a result.
         for group in room.groups if batch.count > room.settled else ():
             before = group.depth(extents, end, self._in_flight_bytes, wall_ms)
             if before.records and (excess := before.with_batch(batch.count, size).beyond(group.limit)):
@@ -162,7 +163,7 @@ class DepthLimiter:
             after, in_flight = Offset(end + batch.count), self._in_flight_bytes + size
             start = min(end, start_that_fits(limit, extents, low, after, in_flight, wall_ms))
             if room.kept_from is not None and start > max(room.kept_from, log_start):
-                raise self._full(batch, room, full)  # the oldest may not go
+                raise self._full(batch, room, full)  # the oldest records may not be dropped
             room.overflows.drop(self._group, limit.overflow, extents.hidden.visible(low, start))
             self._start = start
             return start
@@ -178,7 +179,7 @@ class DepthLimiter:
             raise self._dropped(batch, room, full, f"of {room.limit.sample_one_in} batches one is taken")
 
     def _by_priority(self, batch: CheckedBatch, room: DepthContext, depth: Depth) -> None:
-        # Else a batch larger than its share, of a small limit maybe a single record, would never be taken.
+        # Without this, a batch larger than its share (with a small limit, even one record) would never be accepted.
         is_first = depth.records == batch.count
         full = depth.beyond(room.limit, _SHARE_WHOLE if is_first else batch.priority + _SHARE_BASE, _SHARE_WHOLE)
         if full is None:
@@ -219,7 +220,7 @@ def _group_full(group: QueueGroupDepth, full: tuple[str, int, int]) -> QueueFull
 
 
 def _stored(batch: CheckedBatch) -> int:
-    """What it takes in the log."""
+    """Return the size of `batch` in the log."""
     return batch.size + ROW_BYTES
 
 
@@ -229,21 +230,20 @@ def _described(of: DepthLimit, full: tuple[str, int, int]) -> dict[str, str]:
 
 
 DROPPED_AT_ONCE = 20_000
-"""Records that a group knows already, of one entry: each replica looks at each of them when it applies that."""
+"""Maximum number of tracked records that a group drops in one entry. Every replica visits each of them on apply."""
 CHOSEN_AMONG = 100_000
-"""Records of low priority, or outside the sample, are looked for among so many of the oldest without a lease."""
+"""Records of low priority, or outside the sample, are chosen among this number of the oldest unleased records."""
 
 
 @frozen
 class QueueGroupDepth:
-    """How much a queue group has before it in a partition that knows it, where its own settings limit that, and what it
-    loses. Pure.
+    """The backlog of a queue group that has its own depth limit, and the records that it drops. This class is pure.
 
-    What counts is what it has yet to do: records that are ready, wait behind their key, are with workers, or are not
-    known to it yet. Those that are delayed wait for a time and not for a worker, and what is parked waits for an
-    operator: one of them may be far behind, and says nothing of how far the group is.
+    The backlog consists of the records that are ready, waiting behind their key, leased to workers, or not yet tracked
+    by the group. Delayed records wait for a time and parked records wait for an operator, not for a worker. They may be
+    far behind and say nothing about the group's progress, so they do not count.
 
-    A group that drops loses only records that no worker has. They stay in the log, for all other groups.
+    A group drops only records that are not leased. They stay in the log for all other groups.
     """
 
     queue: QueueId
@@ -251,28 +251,28 @@ class QueueGroupDepth:
     limit: DepthLimit
     state: QueueGroup
     acked: int = 0
-    """Records that are acknowledged in the same entry as what wants in."""
+    """Number of records that are acknowledged in the same entry as the incoming batch."""
     counts_leased: bool = True
-    """False: records that are with workers do not count."""
+    """Whether leased records count towards the depth."""
 
     @property
     def at_once(self) -> int:
-        """How many of the records that it knows it loses by one entry."""
+        """Maximum number of tracked records that the group drops in one entry."""
         return min(DROPPED_AT_ONCE, SWEPT_TO_PARK_MAX) if self.state.settings.parks_overflowed else DROPPED_AT_ONCE
 
     @property
     def chooses(self) -> bool:
-        """It has to know its records to say which of them go."""
+        """Whether the group must track records before it can choose which of them to drop."""
         return self.limit.overflow in (Overflow.SAMPLE, Overflow.DROP_LOWEST_PRIORITY)
 
     @property
     def known(self) -> int:
-        """Of what counts, the records that the group knows."""
+        """Number of records in the backlog that the group already tracks."""
         leased = self.state.leases.outstanding - self.acked if self.counts_leased else 0
         return self.state.ready + len(self.state.waiting) + leased
 
     def depth(self, extents: Extents, end: Offset, in_flight: int, wall_ms: int) -> Depth:
-        """As ``measured``, of this group. Its bytes are those of the log there, by its share of the records."""
+        """Return the group's depth, like ``measured``. Its bytes are estimated from its share of the records."""
         state = self.state
         records = max(0, self.known + extents.hidden.visible(state.frontier, end))
         if not records:
@@ -285,7 +285,7 @@ class QueueGroupDepth:
         return Depth(records, there.bytes * min(records, there.records) // max(1, there.records), there.age_ms)
 
     def fitting(self, extents: Extents, end: Offset) -> int | None:
-        """How many records are within the limit by number and size, with nothing to spare; None: all that count."""
+        """Return how many records fit within the count and size limits, with no headroom, or None if all of them do."""
         records = self.known + extents.hidden.visible(self.state.frontier, end)
         most = min(records, self.limit.max_records or records)
         if self.limit.max_bytes and (size := self.depth(extents, end, 0, 0).bytes):
@@ -293,7 +293,7 @@ class QueueGroupDepth:
         return most if most < records else None
 
     def drop_below(self, extents: Extents, end: Offset, wall_ms: int) -> Offset | None:
-        """All records before this offset that no worker has are dropped; None: none are."""
+        """Return the offset below which all unleased records should be dropped, or None if none should be."""
         limit, depth = _of_the_oldest(self.limit), self.depth(extents, end, 0, wall_ms)
         if depth.beyond(limit) is None:
             return None
@@ -307,8 +307,8 @@ class QueueGroupDepth:
         return Offset(below) if below > self._idle(0) else None
 
     def least(self, extents: Extents, end: Offset, wall_ms: int) -> list[int]:
-        """Of the records that the group knows, those that go for their priority, or because they are not in the sample:
-        as many as are too much, or all of that kind."""
+        """Return the tracked records to drop for their low priority or for being outside the sample: as many as exceed
+        the limit, or all of that kind."""
         depth = self.depth(extents, end, 0, wall_ms)
         count = min(self.known - _fitting(self.limit, depth), self.at_once)
         if depth.beyond(self.limit) is None or count <= 0:
@@ -325,7 +325,7 @@ class QueueGroupDepth:
         return sorted(islice(chain.from_iterable(by_priority), count))
 
     def _idle(self, number: int) -> int:
-        """The offset of record `number`, from 0, among those that no worker has."""
+        """Return the offset of the unleased record at zero-based position `number`."""
         state = self.state
         unseen = number - state.ready - len(state.waiting)
         if unseen >= 0:
@@ -336,9 +336,11 @@ class QueueGroupDepth:
 def rooms(
     queues: Queues, groups: Sequence[QueueGroupRecord], settles: Sequence[Settle] = (), *, drops: bool = False
 ) -> list[QueueGroupDepth]:
-    """Those of `groups` that have a limit, and hold back who produces, or (`drops`) lose records. One that is new is
-    not among them until the partition knows it: its leader sees to that. Of a limit that
-    holds exactly only the age is left here: ``queues.sweeper`` sees to the rest."""
+    """Return the limited queue groups that apply backpressure or, with `drops`, those that drop records.
+
+    A new group is left out until the leader has registered it in the partition. For a limit that is enforced exactly,
+    only the age is handled here, and ``queues.sweeper`` handles the rest.
+    """
     found: list[QueueGroupDepth] = []
     for group in groups:
         queue, limit = QueueId(group.id), group.settings.depth
@@ -352,7 +354,8 @@ def rooms(
 
 
 def _of_the_oldest(limit: DepthLimit) -> DepthLimit:
-    """Beyond this the oldest go under any policy: age has no other remedy, and a sample may be too large as well."""
+    """Return the limit beyond which the oldest records are dropped under any policy. Nothing else reduces the age, and
+    even a sample may be too large."""
     match limit.overflow:
         case Overflow.SAMPLE:
             most = SAMPLED_UP_TO * limit.max_records, SAMPLED_UP_TO * limit.max_bytes
@@ -364,7 +367,7 @@ def _of_the_oldest(limit: DepthLimit) -> DepthLimit:
 
 
 def _fitting(limit: DepthLimit, depth: Depth) -> int:
-    """How many of the records of `depth` are within `limit` by number and size, with a little to spare."""
+    """Return how many records of `depth` fit within the count and size of `limit`, with some headroom."""
     most = depth.records
     if limit.max_records:
         most = min(most, limit.max_records - limit.max_records // SPARE)
@@ -374,7 +377,8 @@ def _fitting(limit: DepthLimit, depth: Depth) -> int:
 
 
 def _is_sampled(offset: int, one_in: int) -> bool:
-    """The same ones each time: a sample is not sampled again. Not every n-th, which may all be of one source."""
+    """Return whether `offset` is in the sample. The choice is stable, so a sample is not sampled again. It uses a hash,
+    because every n-th record might come from the same source."""
     return crc32(offset.to_bytes(8)) % one_in == 0
 
 
@@ -383,22 +387,22 @@ FRESH_MS = 10_000
 
 
 Starts = Mapping[GroupId, tuple[Term, Offset]]
-"""Where new groups are to begin, with the term of the leader that said so: the next leader has announced nothing."""
+"""The start offsets for new groups, each with the term that announced it. It does not bind the next leader."""
 
 
 class ConsumedPositions:
-    """How far the readers of a partition have come: what its depth is measured from, and what a trim must leave.
+    """Tracks the positions of a partition's readers, which determine its depth and what a trim must keep.
 
-    Queue groups keep their positions in the partition itself. Those of consumer groups are with their coordinators, on
-    other nodes as often as not, and this node is told of them now and then. What it was told is a little old. Positions
-    only grow, so that is safe for groups that it has heard of. For those that are new, records go in three steps:
+    Queue groups keep their positions in the partition itself. Consumer groups keep theirs with their coordinators,
+    often on other nodes, and this node receives them periodically. They are slightly stale, which is safe for known
+    groups because positions only grow. To be safe for new groups too, records are removed in three steps:
 
-        announced    new groups, which all ask where to begin, are sent behind them
-        asked        the coordinators list their groups once more: every group that began with these records is listed
-        removed
+    1. Announce: new groups, which all request a start offset, are directed past the records.
+    2. Poll: the coordinators list their groups once more, so every group that started within the records is listed.
+    3. Remove the records.
 
-    A group commits where it begins before it is given anything. Else a member that takes a partition over might be sent
-    behind what the one before it had begun to read.
+    A group commits its start offset before it receives any record. Otherwise a member that takes over a partition might
+    be directed past what its predecessor had begun to read.
     """
 
     def __init__(
@@ -409,16 +413,17 @@ class ConsumedPositions:
         self._removes_acked = removes_acked
         self._consumers: Mapping[GroupId, Consumers] = {}
         self._as_of: Tick | None = None
-        """None: no positions were ever received, because nothing sends them and there are no consumer groups."""
+        """When the positions were polled. It is None if none were ever received, because nothing sends them and there
+        are no consumer groups."""
         self._starts: Starts = {}
         self._agreed: Starts = {}
 
     def announce(self, groups: Iterable[GroupId], now: Tick) -> Starts:
-        """Send new groups behind what all others are done with, as far as this node knows. Returns where to."""
+        """Direct new groups past the records that all known groups have finished, and return the start offsets."""
         starts: dict[GroupId, tuple[Term, Offset]] = {}
         for group in groups:
             found, done_below = self._find(group), self.done_below(group, now)
-            # What a candidate announced would count as the word of the leader it may become; new groups ask leaders.
+            # A candidate's announcement would count for the term that it may win, but new groups only query leaders.
             if found is not None and found.is_leader and done_below is not None:
                 start = found.node.term, done_below
                 starts[group] = max(self._starts.get(group, start), start)
@@ -426,8 +431,8 @@ class ConsumedPositions:
         return starts
 
     def update(self, consumers: Mapping[GroupId, Consumers], as_of: Tick, starts: Starts) -> None:
-        """The consumer groups of partitions, as of a moment; of those that are not named nothing is known. `starts`: as
-        they were announced when that was asked."""
+        """Store the consumer groups of each partition as of `as_of`. Partitions that are missing are unknown. `starts`
+        are the offsets that were announced when the coordinators were polled."""
         self._consumers, self._as_of, self._agreed = consumers, as_of, starts
 
     def is_known(self, group: GroupId, now: Tick) -> bool:
@@ -435,9 +440,11 @@ class ConsumedPositions:
         return self._of(group) is not None and not self._is_stale(now)
 
     def lowest_unconsumed(self, group: GroupId) -> Offset | None:
-        """First record that some group which keeps a position in the partition has yet to be done with; None: there is
-        no such group; beyond the end: there were some, and all of them read other topics now. What is parked waits for
-        an operator, not for a worker: it does not count, or one bad record would stop the partition."""
+        """Return the first record that some group with a position in the partition has not finished.
+
+        The result is None if there is no such group, and beyond the end of the log if all former groups now read other
+        topics. Parked records wait for an operator and do not count, or one bad record would block the partition.
+        """
         queues = self.queues(group)
         positions = (
             [] if queues is None else [position(group, group.parked.offsets) for group in queues.groups.values()]
@@ -448,7 +455,7 @@ class ConsumedPositions:
         return min(positions, default=None)
 
     def furthest_behind(self, group: GroupId) -> str | QueueId | None:
-        """The group that ``lowest_unconsumed`` is about: a consumer group's name or a queue group's id; None: none."""
+        """Return the name of the consumer group or the id of the queue group at ``lowest_unconsumed``, if any."""
         queues, consumers = self.queues(group), self._of(group)
         of_queues = (
             []
@@ -461,22 +468,23 @@ class ConsumedPositions:
         return None if consumers is None or lowest is None else consumers.lowest_group
 
     def kept_from(self, group: GroupId, now: Tick) -> Offset | None:
-        """Records from here on stay, because a queue group keeps what it has yet to do, or what any group has; None: no
-        group says so. 0 where all groups count and their positions are not known."""
+        """Return the offset from which records must stay, because a queue group retains what it, or any group, has not
+        finished. Return None if no group requires that, and 0 if all groups count and their positions are unknown."""
         queues = self.queues(group)
         needed = None if queues is None else queues.needed_from()
         return None if queues is None or needed is None else self._agreeable(group, queues, needed, now)
 
     def done_below(self, group: GroupId, now: Tick) -> Offset | None:
-        """Records before this may go at once, because a queue group removes what is acknowledged, and no other one has
-        yet to be given them; None: no group says so, or the topic does not allow it. Never behind ``kept_from``."""
+        """Return the offset below which records may be removed at once, because a queue group removes acknowledged
+        records and no other group has yet to receive them. Return None if no group requests that or the topic does not
+        allow it. The result never exceeds ``kept_from``."""
         queues = self.queues(group)
         if queues is None or queues.needed_from() is None or not self._removes_acked(group):
             return None
         return self._agreeable(group, queues, queues.done_below(), now)
 
     def _agreeable(self, group: GroupId, queues: Queues, needed: Offset, now: Tick) -> Offset:
-        """What is `needed` of the log, by consumer groups as well where they count."""
+        """Lower `needed` to the position of the slowest consumer group, if consumer groups count."""
         if not queues.keeps_for_all():
             return needed
         consumers = self._of(group)
@@ -485,14 +493,14 @@ class ConsumedPositions:
         return needed if consumers.lowest is None else min(needed, consumers.lowest)
 
     def agreed(self, group: GroupId, term: Term, done_below: Offset) -> Offset:
-        """How much of what is before ``done_below`` the leader of `term` may remove now."""
+        """Return the offset, at most `done_below`, below which the leader of `term` may remove records now."""
         queues = self.queues(group)
         if self._as_of is None or queues is None or not queues.keeps_for_all():
             return done_below
         return min(done_below, _said(self._agreed, group, term))
 
     def start(self, group: GroupId, term: Term) -> Offset:
-        """Where new groups are to begin by the word of the leader of `term`; 0: it has said nothing."""
+        """Return the start offset that the leader of `term` announced for new groups, or 0."""
         return _said(self._starts, group, term)
 
     def _of(self, group: GroupId) -> Consumers | None:
@@ -502,21 +510,21 @@ class ConsumedPositions:
         return self._as_of is not None and now - self._as_of > FRESH_MS
 
     def queues(self, group: GroupId) -> Queues | None:
-        """The queue groups of a partition; None: it is not on this node, or has no records."""
+        """Return the queue groups of a partition, or None if it is not on this node or is an internal group."""
         found = self._find(group)
         machine = None if found is None else found.machine
         return machine.queues if isinstance(machine, PartitionMachine) else None
 
 
 def _said(starts: Starts, group: GroupId, term: Term) -> Offset:
-    """By the leader of `term`; 0: nothing."""
+    """Return the start offset that the leader of `term` announced, or 0."""
     since, start = starts.get(group, (term, Offset(0)))
     return start if since == term else Offset(0)
 
 
 def position(group: QueueGroup, *aside: OffsetSet) -> Offset:
-    """The first record that the group has yet to be done with, but for those that are put `aside`."""
-    for page in group.open.pages():  # not offset by offset: every batch asks, and very many may be parked
+    """Return the first record that the group has not finished, ignoring the offsets in `aside`."""
+    for page in group.open.pages():  # by page, because this runs for every batch and many may be parked
         left = group.open.page(page)
         for offsets in aside:
             left &= ~offsets.page(page)

@@ -11,23 +11,25 @@ from raftmq.node.replica.log import Extents
 from raftmq.settings import DepthLimit
 
 SPARE = 32
-"""Where the oldest are dropped, a 32nd of the limit more goes than has to: a trim need not come with every batch."""
+"""Dropping the oldest records removes an extra 32nd of the limit, so that not every batch needs a trim."""
 
 
 @frozen
 class Depth:
+    """The size of a range of a log, in records, bytes and age."""
+
     records: int
     bytes: int
-    """Of entries with records, as they are stored. Of one that is partly read, the share of its unread records."""
+    """Stored size of the entries with records. A partly read entry counts in proportion to its unread records."""
     age_ms: int
-    """Since the oldest of them was appended, or the last of its extent: nothing is taken for older than it is. 0 if
-    there are none."""
+    """Age of the oldest record, or 0 if there is none. It is measured from the last append in that record's extent, so
+    it is never too high."""
 
     def with_batch(self, count: int, size: int) -> Depth:
         return Depth(self.records + count, self.bytes + size, self.age_ms)
 
     def beyond(self, limit: DepthLimit, part: int = 1, whole: int = 1) -> tuple[str, int, int] | None:
-        """(measure, depth, limit) where the depth is more than `part` / `whole` of `limit`; None: it is not."""
+        """Return (measure, depth, limit) if the depth exceeds `part` / `whole` of `limit`, and otherwise None."""
         for measure, depth, most in (
             ("records", self.records, limit.max_records),
             ("bytes", self.bytes, limit.max_bytes),
@@ -39,7 +41,7 @@ class Depth:
 
 
 def measured(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
-    """The depth from `low` to `end`; `in_flight`: bytes that are appended and not in `extents` yet."""
+    """Return the depth from `low` to `end`. `in_flight` is the number of appended bytes not yet in `extents`."""
     if not extents.hidden:
         return _of_offsets(extents, low, end, in_flight, wall_ms)
     low = Offset(extents.hidden.skip(low))
@@ -51,7 +53,7 @@ def measured(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms
 
 
 def _of_offsets(extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int) -> Depth:
-    """As ``measured``, but every offset counts as a record."""
+    """Like ``measured``, but count every offset as a record."""
     size = extents.record_bytes
     for extent in extents:
         if extent.next_offset > low:
@@ -66,8 +68,8 @@ def _of_offsets(extents: Extents, low: Offset, end: Offset, in_flight: int, wall
 def start_that_fits(
     limit: DepthLimit, extents: Extents, low: Offset, end: Offset, in_flight: int, wall_ms: int
 ) -> Offset:
-    """The log start from which on what there is, `in_flight` and the batch that wants in, is within `limit`, with a
-    little to spare. `end`: after that batch. It may lie within a batch: the rest of one that is too large stays."""
+    """Return the log start that brings the log, `in_flight` and the incoming batch within `limit`, with some headroom.
+    `end` is the offset after that batch. The result may lie within a batch: the rest of an oversized batch stays."""
     records, most = limit.max_records - limit.max_records // SPARE, limit.max_bytes - limit.max_bytes // SPARE
     if extents.hidden.visible(low, end) < end - low:  # the arithmetic below takes every offset for a record
         wanted = replace(limit, max_records=records, max_bytes=most)

@@ -1,9 +1,9 @@
-"""One term of leading a partition: records are admitted, appended, and acknowledged.
+"""Admits, appends and acknowledges records during one term of leading a partition.
 
     append ──admission──> entry in the log ──persisted, committed, held by all in sync──> ack
               │ refused: NOT_APPLIED                 │ leadership or time lost: UNKNOWN
 
-Admission is everything that may refuse records, in an order that changes nothing until all of it has passed:
+Admission covers every check that may reject records, in an order that changes nothing until all have passed:
 leadership, replicas in sync, the producer's sequence, settled messages, depth, memory. Records that pass get their
 place in the log at once; from then on the outcome of their request is APPLIED or UNKNOWN, never NOT_APPLIED.
 """
@@ -70,11 +70,11 @@ from raftmq.node.replica.log import Proposal
 from raftmq.node.replica.replica import Replica
 
 Effect = tuple[QueueId, LeaseId, int] | tuple[QueueId, bytes]
-"""What only one entry may do: settle this record under this lease, or remember this key as processed."""
+"""An effect that only one entry may have: settling a record under a lease, or marking a key as processed."""
 
 
 class AlreadyProcessed(Exception):
-    """Nothing was proposed: `keys` had been remembered as processed before."""
+    """Nothing was proposed, because `keys` were already marked as processed."""
 
     def __init__(self, keys: frozenset[bytes]) -> None:
         super().__init__(f"{len(keys)} keys were processed before")
@@ -87,8 +87,7 @@ class _InFlight(NamedTuple):
 
 
 class SettledBatches:
-    """Batches that share an entry with settled messages of queue groups (AckAndPublish): both count, or neither.
-    Those of one term of one partition's leader.
+    """Validates batches that settle queue messages atomically in the same entry (AckAndPublish), for one leader term.
 
     A batch gets its offsets when it is proposed, so whether its messages can be settled is decided here, and asserted
     when the entry is applied. The decision holds because it is made on the applied state while no entry is in flight
@@ -99,13 +98,13 @@ class SettledBatches:
         self._replica = replica
         self._machine = machine
         self._in_flight: deque[_InFlight] = deque()
-        """Proposed, and maybe not applied yet."""
+        """Entries that were proposed and may not be applied yet."""
 
     def draft(self, batch: CheckedBatch, stamp: tuple[int, int], settled: Sequence[Settle]) -> Proposal:
-        """The entry of `batch` with `settled`, if there is any; to be proposed before anything else is.
+        """Return the proposal for `batch` and any `settled` messages. It must be proposed before anything else.
 
-        Raises LeaseExpired where a message can no longer be settled, AlreadyProcessed where the work was done before,
-        and Unavailable where neither is known yet.
+        Raises LeaseExpired if a message can no longer be settled, AlreadyProcessed if the work was done before, and
+        Unavailable if neither is known yet.
         """
         if not settled:
             return Proposal(batch.version, batch.count, batch.header_bytes, batch.payload, batch.crc, stamp)
@@ -126,7 +125,7 @@ class SettledBatches:
         return Proposal(VERDICTS_VERSION, batch.count, header, batch.payload, batch.crc, stamp)
 
     def proposed(self, index: LogIndex, settled: Sequence[Settle]) -> None:
-        """A batch with `settled` was proposed as entry `index`."""
+        """Record that a batch with `settled` was proposed as entry `index`."""
         self._in_flight.append(_InFlight(index, _effects(settled)))
 
     def _remembers(self, group: QueueId, key: bytes) -> bool:
@@ -141,7 +140,7 @@ def _effects(settled: Sequence[Settle]) -> frozenset[Effect]:
 
 
 def _places(ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: Offset, wall_ms: int) -> list[Place]:
-    """Where the record of each of `ids` is, if those without an original are appended at `offset`, each id once."""
+    """Return the place of each of `ids`, given that those without an original are appended once each at `offset`."""
     new: dict[str, Offset] = {}
     places: list[Place] = []
     for record_id, original in zip(ids, originals, strict=True):
@@ -154,9 +153,9 @@ def _places(ids: Sequence[str], originals: Sequence[NamedBatch | None], offset: 
 
 
 OVERLOAD_RETRY_MS = 50
-TRIM_BYTES_MAX = 256  # of a trim's entry, which is smaller
+TRIM_BYTES_MAX = 256  # an upper bound on the size of a trim entry
 ADMISSION_TICKS = 16
-"""For so long at most an admission holds for further requests with the same acks and limits."""
+"""How long an admission remains valid for further requests with the same acks and limits."""
 
 
 def _as_api_error(error: raft.NotLeader | raft.TooMuchUncommitted) -> RaftmqError:
@@ -182,32 +181,32 @@ class PartitionLeader:
         self.accumulator = BatchAccumulator()
         self.enlistments = Enlistments()
         self.announced: tuple[ReplicaId, ...] | None = None
-        """Replicas in sync, by the last notice to the other nodes."""
+        """The in-sync replicas in the last notice to the other nodes."""
         self._machine = machine
         self._overlay = None if machine is None else Overlay(machine.producers, machine.message_ids)
         self._last_seen = replica.node.last_index
         self._gate = DepthLimiter(replica.id)
         self._settled_batches = SettledBatches(replica, machine)
         self._admitted: tuple[Tick, Acks, int] | None = None
-        """Time, acks and replicas in sync of the last admission of plain records."""
+        """The time, acks and minimum in-sync replicas of the last admission of plain records."""
         self._shared_index = LogIndex(0)
-        """The newest entry that requests share: while it is not committed, the next one is filled."""
+        """The newest shared entry. While it is uncommitted, the next one is filled."""
         self._shared_at, self._shared_in_flight, self._commit_ticks, self._shared_by = now, False, 0, 0
         """When that entry was appended, whether it is not committed yet, how long the last one took to its commit, and
         how many requests share it."""
 
     @property
     def current(self) -> bool:
-        """The term still stands. The core knows first: it may be over before ``lost`` is called."""
+        """Whether this node still leads in this term. The Raft core may end the term before ``lost`` is called."""
         return self.group.halted is None and self.group.node.leads(self.term)
 
     @property
     def all_in_sync(self) -> bool:
-        """By the last notice every voter is in sync: whatever they acknowledge, the next notice would say no more."""
+        """Whether the last notice listed every voter as in sync, so that no acknowledgement can add to it."""
         return self.announced == self.group.voters()
 
     def announce(self, members: tuple[ReplicaId, ...]) -> bool:
-        """`members` are in sync. Returns whether that is to be announced to the other nodes."""
+        """Record `members` as in sync, and return whether the other nodes have to be notified."""
         if members == self.announced:
             return False
         self.announced = members
@@ -216,13 +215,13 @@ class PartitionLeader:
     # -- append ----------------------------------------------------------------------------------------------------
 
     def append(self, append: PendingAppend, now: Tick, wall_ms: int, room: DepthContext | None = None) -> bool:
-        """Append the records of a request, or raise the error that says why not (outcome NOT_APPLIED). If it does not
-        raise, ``append.done`` is called once.
+        """Append the records of a request, or raise an error with outcome NOT_APPLIED. Unless it raises,
+        ``append.done`` is called once.
 
-        A batch is appended at once, and only if `room` (None: no limit) has room for it. Plain records may wait to
-        share an entry with others; until that is appended, their answer may still be NOT_APPLIED.
+        A batch is appended at once if it fits the depth limits in `room` (None for no limit). Plain records may wait to
+        share an entry with others. Until that entry is appended, their outcome may still be NOT_APPLIED.
 
-        Returns whether a round is needed soon. Otherwise the one that brings the next commit is early enough.
+        Returns whether a round is needed soon. Otherwise the round that brings the next commit is early enough.
         """
         records = append.request.records
         if isinstance(records, PlainRecords):
@@ -233,7 +232,7 @@ class PartitionLeader:
     def _append_batch(
         self, append: PendingAppend, batch: CheckedBatch, now: Tick, wall_ms: int, room: DepthContext | None
     ) -> None:
-        """A duplicate is answered whatever offset is expected and however deep the partition is: it was appended."""
+        """Append a batch. A duplicate is already in the log, so the expected offset and depth limits do not apply."""
         request = append.request
         self._admit(request.acks, request.limits.min_in_sync, now)
         if (batch.producer_id or batch.transaction) and request.acks not in (Acks.ALL, Acks.QUORUM):
@@ -247,10 +246,10 @@ class PartitionLeader:
         try:
             decision = self._overlay.decide(batch, stamp[0])
         except (OutOfOrderSequence, UnknownProducer) as error:
-            # The batch before it may be missing as nothing is taken now. Kafka's clients would take a gap for a loss,
-            # and send what is stored already under other numbers.
+            # The previous batch may be missing because the log accepts nothing right now. Kafka clients would treat a
+            # gap as data loss, and resend stored records under other sequence numbers.
             self._expect_room(self._settled_batches.draft(batch, stamp, request.settled))
-            # A client believes this only of a leader that is as new as the one which acknowledged its last batch.
+            # A client trusts this error only from a leader at least as new as the one that acknowledged its last batch.
             error.metadata["leader_epoch"] = str(self.term)
             raise
         if isinstance(decision, Duplicate):
@@ -303,21 +302,21 @@ class PartitionLeader:
         return index
 
     def _make_room(self, batch: CheckedBatch, room: DepthContext, draft: Proposal) -> None:
-        """Trim the log so far that `batch`, which is in `draft`, has room; or raise what refuses it. Nothing is trimmed
-        for a batch that could not be appended then."""
+        """Trim the log until `batch`, which is in `draft`, fits, or raise the error that rejects it. Nothing is trimmed
+        for a batch that could not be appended afterwards."""
         replica, stamp, machine = self.group, draft.stamp, self._machine
         assert machine is not None
         assert stamp is not None
         self._expect_room(draft)
         if len(machine.transactions):
-            stable = machine.last_stable_offset  # what is open is not dropped: the rest of it may be committed
+            stable = machine.last_stable_offset  # an open transaction is not dropped: it may still commit
             room = replace(room, kept_from=stable if room.kept_from is None else min(room.kept_from, stable))
         try:
             start = self._gate.admit(
                 batch, room, replica.extents, machine.whole_from, replica.end_offset, machine.applied_index, stamp[1]
             )
         except OverflowDropped as dropped:
-            if batch.transaction:  # nothing of it is left out in silence
+            if batch.transaction:  # no part of a transaction is dropped silently
                 raise QueueFull(dropped.message, metadata=dropped.metadata) from None
             raise
         if start is not None:
@@ -325,7 +324,7 @@ class PartitionLeader:
             self._propose(Proposal(commands.VERSION, 0, body, stamp=stamp), EntryKind.COMMAND)
 
     def _expect_room(self, draft: Proposal) -> None:
-        """Raise what keeps `draft`, and a trim before it, out of the log now."""
+        """Raise an error unless the log can take `draft` and a preceding trim now."""
         try:
             self.group.node.expect_room(draft.size + TRIM_BYTES_MAX)
         except (raft.NotLeader, raft.TooMuchUncommitted) as error:
@@ -338,7 +337,7 @@ class PartitionLeader:
             raise _as_api_error(error) from None
 
     def _admit(self, acks: Acks, min_in_sync: int, now: Tick) -> None:
-        """Raises what refuses any records now."""
+        """Raise an error unless this leader can accept records now."""
         if self._overlay is None:
             raise InvalidArgument("the controller's group takes no records", field="topic")
         if not self.current:
@@ -356,7 +355,7 @@ class PartitionLeader:
                 )
 
     def is_duplicate(self, batch: CheckedBatch, now: Tick, wall_ms: int) -> bool:
-        """`batch` was appended before, and is sent again."""
+        """Return whether `batch` is a retry of a batch that was already appended."""
         if self._overlay is None or not (batch.producer_id or batch.message_id or batch.record_ids):
             return False
         if batch.record_ids:
@@ -367,9 +366,11 @@ class PartitionLeader:
             return False
 
     def end_transaction(self, end: TransactionEnd, now: Tick, wall_ms: int, deadline: Tick, done: Done) -> bool:
-        """Append the end of a producer's transaction; ``done`` is called once it is committed, or not known to be in
-        time. False: there is nothing to end, as far as this leader knows. Whether it still leads is for the caller to
-        find out (``LocalPartitions.barrier``). Raises what refuses any records now."""
+        """Append the marker that ends a producer's transaction. ``done`` is called when it commits or times out.
+
+        Returns False if this leader knows of nothing to end. The caller must then confirm that it still leads
+        (``LocalPartitions.barrier``). Raises the same admission errors as an append.
+        """
         self._admit(Acks.QUORUM, 0, now)
         assert self._overlay is not None
         self.flush(now, wall_ms)
@@ -390,8 +391,8 @@ class PartitionLeader:
         return True
 
     def expect_transaction(self, op: Reserve, enlistment: Enlistment | None, log_tick: int) -> None:
-        """Raise what keeps messages from being acknowledged in their transaction by an entry of `log_tick`:
-        FencedProducer, or NotReady where the coordinator of the transaction has to be asked first, or anew."""
+        """Check that an entry at `log_tick` may acknowledge messages within their transaction. Raises FencedProducer,
+        or NotReady if the partition first has to be enlisted, or enlisted again, with the transaction's coordinator."""
         assert self._overlay is not None
         state = self._overlay.producer(op.producer_id, log_tick)
         joined(state, op.producer_id, op.producer_epoch, log_tick)
@@ -399,9 +400,9 @@ class PartitionLeader:
             raise NotReady("the transaction is not open here (any more): try again", field="transaction")
 
     def note_reserve(self, op: Reserve, index: LogIndex, log_tick: int) -> None:
-        """Messages are acknowledged in their transaction by entry `index`, which has been proposed."""
+        """Record that the proposed entry `index` acknowledges messages within their transaction."""
         assert self._overlay is not None
-        with suppress(RaftmqError):  # another op of the entry came before it: replicas refuse this one as well
+        with suppress(RaftmqError):  # another op of the entry came before it: replicas reject this one as well
             self._overlay.note_joined(op.producer_id, op.producer_epoch, index, log_tick)
 
     def in_transaction(self, producer_id: ProducerId, epoch: int, now: Tick, wall_ms: int) -> bool:
@@ -412,8 +413,7 @@ class PartitionLeader:
         return self.enlistments.is_known(state, epoch, None)
 
     def _await_original(self, duplicate: Duplicate, append: PendingAppend, now: Tick) -> None:
-        """The batch is in the log already: its producer waits until the original meets the acks that it asks for now.
-        The original may be uncommitted however old it is: a client may have more in flight than the window holds."""
+        """Acknowledge a duplicate batch once its original has reached the acks level that the retry requests."""
         original = duplicate.original
         offset, wall_ms = (None, WallMs(0)) if duplicate.is_forgotten else (original.base_offset, original.wall_ms)
         pending = self._pending_ack(append, original.log_index, offset, now, wall_ms)
@@ -436,12 +436,14 @@ class PartitionLeader:
             self.pending_acks.add(pending)
 
     def remembers(self, window: Window) -> bool:
-        """Message ids are remembered for `window`, as far as this leader has a say; or there are none here."""
+        """Return whether this serving leader already uses `window` to deduplicate message ids, or the group has
+        none."""
         return self._overlay is None or (self.current and self.group.can_serve() and self._overlay.window == window)
 
     def remember_ids(self, window: Window, now: Tick, wall_ms: int) -> bool:
-        """Let message ids be remembered for `window` from here on. Returns whether that was proposed: not where it is
-        so already, and not now if the core takes no commands; then ask again."""
+        """Propose `window` as the deduplication window for message ids, and return whether it was proposed. Nothing is
+        proposed if it is already in use, or if the Raft core accepts no commands now; in that case, call again later.
+        """
         if self._overlay is None or not self.current or not self.group.can_serve() or self._overlay.window == window:
             return False
         stamp = self.group.stamp(now, wall_ms)
@@ -463,7 +465,7 @@ class PartitionLeader:
         return self.accumulator.add(append) or is_full or (self._may_flush() and not self.accumulator.is_lingering)
 
     def _may_flush(self) -> bool:
-        """The previous shared entry is committed, or a request waits for no commit."""
+        """Return whether the previous shared entry is committed, or a request must not wait for that."""
         return self.accumulator.is_urgent or self.group.node.commit_index >= self._shared_index
 
     def flush_due(self, now: Tick, wall_ms: int) -> None:
@@ -476,7 +478,7 @@ class PartitionLeader:
     def flush(self, now: Tick, wall_ms: int) -> None:
         """Append what was accumulated, as one entry. Admission is repeated: replicas may have left the in-sync set."""
         if not len(self.accumulator) or not self.current:
-            return  # when leadership is over, `lost` answers the requests
+            return  # if leadership has ended, `lost` fails the requests
         appends = [append for append in self.accumulator.drain() if self._still_admits(append, now)]
         if not appends:
             return
@@ -504,7 +506,7 @@ class PartitionLeader:
         return True
 
     def _admit_like_last(self, append: PendingAppend, now: Tick, ticks: int) -> None:
-        """As ``_admit``, which is skipped where the last request came on the same terms less than `ticks` ago."""
+        """Call ``_admit``, unless a request with the same conditions was admitted less than `ticks` ago."""
         acks, min_in_sync = append.request.acks, append.request.limits.min_in_sync
         last = self._admitted
         if last is None or now - last[0] >= ticks or last[1:] != (acks, min_in_sync):
@@ -514,9 +516,10 @@ class PartitionLeader:
     # -- progress --------------------------------------------------------------------------------------------------
 
     def progressed(self, now: Tick) -> None:
-        """Something was persisted, committed, applied or acknowledged, or time has passed: end what can end.
+        """Complete the pending acknowledgements whose condition now holds. Call this after any progress or tick.
 
-        Only while the term stands: afterwards another leader's entry may be committed at the index that is waited for.
+        It does nothing once the term has ended, because another leader's entry may then be committed at the awaited
+        index.
         """
         if not self.current:
             return
@@ -547,7 +550,7 @@ class PartitionLeader:
             pending.end(ack)
 
     def _ack(self, pending: PendingAck, now: Tick, beside: Ack | None = None) -> Ack:
-        """`beside`: what is answered at this moment to another request that shares the entry."""
+        """Build an acknowledgement. `beside` is one just built for another request in the same entry."""
         if beside is None:
             node = self.group.node
             replicas = nodes_of([voter for voter in self.group.voters() if node.match_index(voter) >= pending.index])
@@ -562,19 +565,19 @@ class PartitionLeader:
         )  # fmt: skip
 
     def tick(self, now: Tick) -> None:
-        """Time has passed: waits may run out, and a replica that lags may leave the set that ALL waits for."""
+        """Expire overdue requests, and stop waiting for lagging replicas that have left the in-sync set."""
         self.progressed(now)
         self.pending_acks.expire(now, self._committed())
         self.accumulator.expire(now)
 
     def deadline(self) -> Tick | None:
-        """When the next producer runs out of time, or what was accumulated is to be looked at again."""
+        """Return the earliest request deadline, or the time of the accumulator's next check."""
         times = (self.pending_acks.deadline(), self.accumulator.deadline, self.accumulator.look_at)
         return min([at for at in times if at is not None], default=None)
 
     def settled(self) -> bool:
-        """No producer waits, and every voter holds the whole log or has had the time to: nothing changes here by time
-        alone."""
+        """Return whether time alone can change nothing: no producer is waiting, and every voter holds the whole log or
+        has had enough time to."""
         node = self.group.node
         return (
             self.current
@@ -584,7 +587,7 @@ class PartitionLeader:
         )
 
     def lost(self) -> None:
-        """Leadership of this term is over."""
+        """Fail all waiting requests, because this term's leadership has ended."""
         leader = self.group.node.leader
         self.enlistments.void_all()
         for append in self.accumulator.drain():
@@ -594,6 +597,6 @@ class PartitionLeader:
         )
 
     def _committed(self) -> LogIndex:
-        """Of what was appended in this term, the part that is surely committed. Once the term is over, an index alone
-        says nothing: another leader's entry may be there."""
+        """Return the index up to which this term's entries are certainly committed. Once the term has ended, an index
+        alone proves nothing, because another leader's entry may be there."""
         return self.group.machine.applied_index if self.current else LogIndex(0)

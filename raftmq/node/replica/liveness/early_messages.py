@@ -1,8 +1,8 @@
-"""Messages for replicas that this node is about to create.
+"""Buffers Raft messages for replicas that this node is about to create.
 
-All nodes learn of a new partition at about the same time, and the one that is to lead it asks for votes at once. Its
-question often arrives a moment before the replica that is to answer. Dropped, it would be repeated with the next
-heartbeat, and the partition would wait for that. So it is kept for a moment: to Raft that is a network that was slow.
+All nodes learn of a new partition at about the same time, and its preferred leader requests votes at once. The request
+often arrives just before the receiving replica exists. If it were dropped, the partition would have to wait for the
+retry at the next heartbeat. So it is kept briefly, which to Raft looks like a slow network.
 """
 
 from __future__ import annotations
@@ -12,20 +12,20 @@ from raftmq.core.raft.messages import Message
 
 GROUPS_MAX = 256
 OF_GROUP_MAX = 4
-"""A pre-vote, a vote and the first entry are all that a new leader sends without an answer."""
+"""A pre-vote, a vote and the first entry are all that a new leader sends without a response."""
 
 
 class EarlyMessages:
-    """Those of the first term, of groups with a higher number than any that was created here."""
+    """Holds first-term messages for groups whose id is higher than that of any group created on this node."""
 
     def __init__(self) -> None:
         self._newest = CONTROLLER_GROUP
         self._kept: dict[GroupId, list[Message]] = {}
         self._old: list[GroupId] = []
-        """Groups that were there at the last heartbeat."""
+        """Groups that already had buffered messages at the last heartbeat."""
 
     def keep(self, group_id: GroupId, message: Message) -> None:
-        """There is no replica for `message`."""
+        """Buffer `message`, which has no replica to go to, if it may be for a new group."""
         if group_id <= self._newest or message.term > 1:
             return
         if group_id in self._kept or len(self._kept) < GROUPS_MAX:
@@ -34,16 +34,16 @@ class EarlyMessages:
                 kept.append(message)
 
     def take(self, group_id: GroupId) -> list[Message]:
-        """What has come for a replica that was just created, in order."""
+        """Remove and return the messages for a replica that was just created, in order."""
         self._newest = max(self._newest, group_id)
         return self._kept.pop(group_id, [])
 
     def expire(self) -> None:
-        """To be called at every heartbeat: nothing is kept for longer than two."""
+        """Drop old messages. Call this at every heartbeat, so that nothing is kept for more than two intervals."""
         for group_id in self._old:
             self._kept.pop(group_id, None)
         self._old = list(self._kept)
 
     def clear(self) -> None:
-        """A process has ended, whose words count no more."""
+        """Drop all messages, because a peer process has ended and its messages no longer count."""
         self._kept.clear()

@@ -1,4 +1,4 @@
-"""How long a node waits for others before it takes them for gone: as long as they, and it itself, have been late."""
+"""Adaptive election timeouts, which grow with the measured delays of this node and its peers."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ if TYPE_CHECKING:
 
 DEVIATIONS = 4
 MEAN_RISES, DEVIATION_RISES = 8, 4
-"""What part of a sample's distance the estimates follow upwards: RFC 6298 has the same."""
+"""The estimates rise by the reciprocal of these values times a sample's error, as in RFC 6298."""
 FALLS = 128
-"""... and downwards, of samples that come with every heartbeat."""
+"""The corresponding divisor for falling estimates. There is one sample per heartbeat."""
 
 
 class LoopLag:
-    """How late an event loop is with what it does, in milliseconds, as an estimate for what comes next. `most`: no
-    sample counts for more, however long a machine was suspended."""
+    """Estimates the next delay of an event loop, in milliseconds. Samples are capped at `most`, however long a machine
+    was suspended."""
 
     def __init__(self, most: int) -> None:
         self._most = most
@@ -29,7 +29,7 @@ class LoopLag:
         self._worst = 0.0
 
     def note(self, late: int) -> None:
-        """What was due was done so much later."""
+        """Add a sample: something ran `late` milliseconds after it was due."""
         late = min(late, self._most)
         self._worst = max(late, self._worst * (1 - 1 / FALLS))
         error = late - self._mean
@@ -39,19 +39,19 @@ class LoopLag:
 
     @property
     def expected(self) -> int:
-        """So late it may well be next time. Never more than it has been: as the deviation is slow to fall, four of them
-        are too many where a loop is late now and then."""
+        """The expected next delay. It is capped at the worst recent delay: the deviation falls slowly, so four
+        deviations are too many for a loop that is only occasionally late."""
         return int(min(self._worst, self._mean + DEVIATIONS * self._deviation))
 
 
 CEILING = 10
-"""In configured election timeouts."""
+"""The maximum timeout, as a multiple of the configured election timeout."""
 AHEAD = 3
-"""So many heartbeats may be under way to a node without an acknowledgement."""
+"""Maximum number of unacknowledged heartbeats in flight to one node."""
 
 
 class HeartbeatAcks:
-    """What one other node has acknowledged of the heartbeats that it was sent. `most`: see ``LoopLag``."""
+    """Tracks which heartbeats one peer has acknowledged, and how late. See ``LoopLag`` for `most`."""
 
     __slots__ = ("asked_at", "last", "lateness", "newest", "timed")
 
@@ -71,28 +71,29 @@ class HeartbeatAcks:
 
 
 class AdaptiveTimeout:
-    """How long a node waits for others before it takes them for gone: as long as they, and it itself, have been late.
+    """Computes election timeouts from how late this node and its peers have recently been.
 
-    A fixed election timeout fits machines that are never busy for so long. Where processes get the processor late,
-    leaders that live are silent for longer, are replaced, and the elections keep all nodes busier still: a storm that
-    feeds itself. So each node measures how late its event loop sends heartbeats, and sends that with them. As TCP
-    does with the times of its round trips (RFC 6298), it keeps a smoothed mean and a smoothed deviation, and reckons
-    with the mean and four deviations. Both rise within a few samples and fall over some ten seconds: a busy machine is
-    late again and again.
+    A fixed election timeout suits machines that are never busy for that long. When processes are scheduled late, live
+    leaders stay silent for longer and are replaced, and the elections make all nodes busier still: an election storm.
+    So each node measures how late its event loop sends heartbeats, and reports that in the heartbeats. As TCP does for
+    round-trip times (RFC 6298), it keeps a smoothed mean and a smoothed deviation, and expects the mean plus four
+    deviations. Both rise within a few samples and fall over about ten seconds, because a busy machine is late
+    repeatedly.
 
-        late heartbeats here ──> Lateness ──sent with each heartbeat──> Patience of the other nodes
-                                    └─────────────────────────────────> Patience here: an election timeout for each
-        late acknowledgements ──> Lateness of a node's answers ───────> leader, and one for majorities
+        late heartbeats here ──> LoopLag ──sent with each heartbeat──> AdaptiveTimeout of the other nodes
+                                    └────────────────────────────────> AdaptiveTimeout here: one timeout per
+        late acknowledgements ──> LoopLag of a peer's responses ─────> leader, and one for majorities
 
-    A loop on time is not enough: on its way a message waits behind others, on both nodes. Where that takes
-    seconds, votes come too late for an election that is given one. So how late answers to heartbeats come counts, too.
+    A punctual event loop is not enough, because a message also queues behind others on both nodes. If that takes
+    seconds, votes arrive too late for an election with a timeout of one second. So the delay of heartbeat
+    acknowledgements counts too.
 
-    ``RaftConfig`` says why replicas with different timeouts agree all the same. The configured timeout is the least,
-    and covers half of itself in lateness as it always did: a quiet cluster is as quick as ever. ``CEILING`` times that
-    is the most. A late node makes others patient with its own leaderships only, and a majority is as quick as its
-    quickest nodes.
+    ``RaftConfig`` explains why replicas with different timeouts still agree. The configured timeout is the minimum, and
+    covers a delay of half its length, so a quiet cluster fails over as fast as with a fixed timeout. The maximum is
+    ``CEILING`` times that. A late node lengthens the timeouts only for the groups that it leads, and a majority is as
+    fast as its fastest nodes.
 
-    Election timeouts of this moment, reckoned anew at every heartbeat: they are asked for far more often.
+    The timeouts are recomputed at every heartbeat and cached, because they are read far more often.
     """
 
     def __init__(self, config: RaftConfig, heartbeats: NodeHeartbeats) -> None:
@@ -107,13 +108,13 @@ class AdaptiveTimeout:
         self._of: dict[NodeId, int] = {}
         self._majority = self._least
         self.shortest = self._least
-        """The shortest of all: no replica here gives up a leader that was silent for less."""
+        """The shortest current timeout. No replica on this node gives up on a leader sooner."""
 
     def beats(self, now: Tick) -> bool:
-        """Whether heartbeats are due. They must be sent then."""
+        """Return whether heartbeats are due. If so, the caller must send them."""
         if now < self.next_beat:
             return False
-        if self.next_beat:  # before the first one there is a start, which takes its time
+        if self.next_beat:  # the first heartbeat is delayed by start-up, which does not count
             self._own.note(now - self.next_beat)
         self.next_beat = turn_after(now, self._interval)
         self._reckon(now)
@@ -137,21 +138,22 @@ class AdaptiveTimeout:
     # -- heartbeats and their answers --------------------------------------------------------------------------------
 
     def may_beat(self, node: NodeId, now: Tick) -> bool:
-        """Whether `node` is to get a heartbeat that is due. If it were sent more messages than it reads, it would read
-        them later and later, votes and records among them. So it gets the next one when it has acknowledged some; but
-        two in an election timeout in any case."""
+        """Return whether a due heartbeat should be sent to `node`. A node that is sent more messages than it reads
+        falls further and further behind, also with votes and records. So it gets the next heartbeat once it has
+        acknowledged some, but always at least two per election timeout."""
         answers = self._answers.get(node)
         return answers is None or answers.owed < AHEAD or now - answers.asked_at >= self._of[node] // 2
 
     def asked(self, node: NodeId, sequence: int, now: Tick) -> None:
-        """A heartbeat leaves for `node`."""
+        """Record that a heartbeat is being sent to `node`."""
         if (answers := self._answers.get(node)) is not None:
             answers.newest, answers.asked_at = sequence, now
             if answers.timed is None:
                 answers.timed = sequence, now
 
     def answered(self, node: NodeId, sequence: int, now: Tick) -> None:
-        """`node` acknowledges this heartbeat, and all before it. It may have waited for a heartbeat of its own."""
+        """Record that `node` acknowledged this heartbeat and all earlier ones. The acknowledgement may have waited for
+        that node's own next heartbeat."""
         if (answers := self._answers.get(node)) is None:
             return
         answers.last = max(answers.last, sequence)
@@ -160,14 +162,14 @@ class AdaptiveTimeout:
             answers.timed = None
 
     def connected(self, node: NodeId) -> None:
-        """The stream to `node` is new: heartbeats before it may be lost."""
+        """Record a new stream to `node`. Earlier heartbeats may have been lost."""
         if (answers := self._answers.get(node)) is not None:
             answers.last, answers.timed = answers.newest, None
 
     # -- election timeouts -------------------------------------------------------------------------------------------
 
     def with_leader(self, leader: ReplicaId | None) -> int:
-        """How long a leader may be silent; None: how long a majority may take to answer."""
+        """Return how long `leader` may be silent or, for None, how long a majority may take to respond."""
         return self._majority if leader is None else self._of.get(leader.node, self._majority)
 
     def _timeout(self, late: int) -> int:

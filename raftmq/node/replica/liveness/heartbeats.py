@@ -1,18 +1,18 @@
-"""Liveness between nodes, not between replicas: its cost must not grow with partitions times peers.
+"""Heartbeats between nodes instead of replicas, so that their cost does not grow with partitions times peers.
 
 Every interval a node sends each other node one heartbeat. It names the version of the sender's *led set* for that
-receiver: the groups that the sender leads and the receiver holds, with their terms. The list itself travels only
-while the receiver holds another version, and then, as a rule, only what has changed (``led_sets``). The receiver
-follows those groups' leaders as long as the node is heard; a follower's timer asks for the node's last sign of life
-only when it fires (``leader_contact``).
+receiver: the groups that the sender leads and the receiver holds, with their terms. The list itself travels only while
+the receiver holds another version, and then, as a rule, only what has changed (``led_sets``). The receiver follows
+those groups' leaders as long as the node is heard; a follower's timer checks when the node was last heard only when it
+fires (``leader_contact``).
 
 The acknowledgement says which version is held now, and *disputes* the groups whose leader the receiver does not follow:
 its own term is higher, or it has no such replica. A leader counts a follower as alive only if that follower's node
 acknowledged a version that holds the group and does not dispute it (``follower_contact``), so a leader whose followers
-went on to another term steps down, as Raft's check-quorum asks. An acknowledgement that says nothing new leaves with
-the receiver's next heartbeat.
+went on to another term steps down, as Raft's check-quorum requires. An acknowledgement that carries nothing new is sent
+with the receiver's next heartbeat.
 
-Pure: time comes in as ticks, frames go out as values.
+The module is pure: time comes in as ticks, frames go out as values.
 """
 
 from __future__ import annotations
@@ -33,37 +33,37 @@ if TYPE_CHECKING:
 
 NEVER = Tick(-(1 << 62))
 LAST_WORDS = 500
-"""So long after the death of a process frames of it may still be read. One of a leader would bring the leader back to
-life, for a whole election timeout."""
+"""For this number of ticks after a process dies, its frames may still be read. A frame from a dead leader would make it
+seem alive for a whole election timeout."""
 
 
 @dataclass(slots=True)
 class PeerState:
-    """What is known of one other node, as it said last, and what was sent to it. The defaults: it was never heard."""
+    """What one peer last reported, and what was sent to it. The defaults describe a peer that was never heard from."""
 
-    # as the one who hears
+    # State as the receiver of the peer's heartbeats.
     boot: BootCount = BootCount(0)
     store: StoreId = StoreId(0)
-    """The disk that it speaks for."""
+    """The id of the peer's store."""
     heard: Tick = NEVER
-    """When any frame of it arrived last."""
+    """When its last frame of any kind arrived."""
     disk: DiskLevel = DiskLevel.AMPLE
     is_leaving: bool = False
     downgrade_window_ms: int = 0
     lateness: int = 0
-    """How late it expects to be, in milliseconds."""
+    """Its expected event loop delay, in milliseconds."""
     kafka_address: tuple[str, int] | None = None
     wall_offset: int | None = None
-    """Its wall clock less this node's monotonic one, as of its last heartbeat; None: not known."""
+    """Its wall clock minus this node's monotonic clock at its last heartbeat, or None if unknown."""
     held_version: int = 0
-    """Of its led set, as it is known here: another one whenever it was elected, or leads no more."""
+    """The version of its led set that this node holds. It changes whenever the peer gains or loses a leadership."""
     held: dict[GroupId, Term] = field(default_factory=dict)
     disputed: dict[GroupId, Term] = field(default_factory=dict)
     acked_last: tuple[int, dict[GroupId, Term]] | None = None
-    """The version and the disputes of the last acknowledgement that was sent; None: to this process there was none."""
+    """The version and disputes of the last acknowledgement sent, or None if none was sent to this process."""
     unacked: int = 0
-    """Sequence of a heartbeat that is acknowledged with the next one the other way; 0: there is none."""
-    # as the one who leads
+    """Sequence of a heartbeat whose acknowledgement goes out with this node's next heartbeat, or 0."""
+    # State as the sender of heartbeats to the peer.
     led: LedGroups = field(default_factory=LedGroups)
     takes_changes: bool = False
     acked_version: int = 0
@@ -76,41 +76,44 @@ _UNKNOWN_PEER = PeerState()
 
 
 class NodeHeartbeats:
-    """All of one node's liveness. ``local_term(group)``: the term of this node's replica, None without one."""
+    """The heartbeat state of one node towards all its peers. ``local_term(group)`` returns the term of the local
+    replica, or None if there is none."""
 
     def __init__(self, local_term: Callable[[GroupId], Term | None]) -> None:
         self.disk = DiskLevel.AMPLE
-        """Room on this node's disk; sent with every heartbeat."""
+        """The free-space level of this node's disk, sent with every heartbeat."""
         self.is_leaving = False
-        """This node is about to stop: others are to hand it nothing to lead, and to wait for nothing that it holds."""
+        """Whether this node is about to stop. Peers then neither transfer leadership to it nor wait for its
+        replicas."""
         self.downgrade_window_ms = 0
-        """How long this node wants the cluster version to stay after an upgrade; 0: until an operator raises it."""
+        """How long this node wants the cluster version unchanged after an upgrade. 0 means until an operator raises
+        it."""
         self.lateness = 0
-        """How late this node expects to be, in milliseconds: see ``AdaptiveTimeout``."""
+        """This node's expected event loop delay, in milliseconds. See ``AdaptiveTimeout``."""
         self.kafka_address: tuple[str, int] | None = None
-        """Where Kafka's clients reach this node; to be set before the first heartbeat. None: nowhere."""
+        """This node's address for Kafka clients, or None. It must be set before the first heartbeat."""
         self._shaken: Callable[[NodeId, Collection[GroupId] | None], None] = lambda node, groups: None
         self._local_term = local_term
         self._peers: dict[NodeId, PeerState] = {}
         self._dead: dict[NodeId, tuple[BootCount, Tick]] = {}
         """Processes that are known to be gone, and since when."""
         self._first_version = 1
-        """Of new led sets. A node that is forgotten and then known again must not take a new set for an old one."""
+        """The first version of new led sets. A node that is removed and added again must not mistake a new set for an
+        old one."""
 
     def on_less_contact(self, listener: Callable[[NodeId, Collection[GroupId] | None], None]) -> None:
-        """`listener` is called with a node and groups (None: all) before ``leader_contact`` and ``follower_contact``
-        say less of that node's replicas than they do now. Silence is not reported: see ``is_steady``.
-        """
+        """Call `listener` with a node and groups (None for all) just before ``leader_contact`` or ``follower_contact``
+        stop vouching for that node's replicas. Silence is not reported; see ``is_steady``."""
         self._shaken = listener
 
     def set_disk(self, level: DiskLevel) -> None:
-        """How much room this node's disk has now."""
+        """Set the free-space level of this node's disk."""
         self.disk = level
 
     # -- membership of the cluster ---------------------------------------------------------------------------------
 
     def set_peers(self, nodes: list[NodeId]) -> None:
-        """The other nodes of the cluster."""
+        """Set the other nodes of the cluster."""
         for gone in [node for node in self._peers if node not in nodes]:
             self._shaken(gone, None)
             self._first_version = max(self._first_version, self._peers.pop(gone).led.version + 1)
@@ -123,13 +126,13 @@ class NodeHeartbeats:
         return sorted(self._peers)
 
     def peer(self, node: NodeId) -> PeerState:
-        """What is known of `node`, to be read only."""
+        """Return the state of `node`. The caller must not modify it."""
         return self._peers.get(node, _UNKNOWN_PEER)
 
     # -- what this node leads --------------------------------------------------------------------------------------
 
     def lead(self, group: GroupId, term: Term, nodes: set[NodeId]) -> None:
-        """This node leads `group` in `term`; `nodes` hold its replicas."""
+        """Record that this node leads `group` in `term`, with replicas on `nodes`."""
         for node, peer in self._peers.items():
             if node not in nodes:
                 self._unlead(peer, group)
@@ -138,7 +141,7 @@ class NodeHeartbeats:
                 peer.disputes.pop(group, None)
 
     def unlead(self, group: GroupId) -> None:
-        """This node no longer leads `group`. Must be called before any message of the next leader leaves."""
+        """Record that this node no longer leads `group`. Call this before sending any message to the next leader."""
         for peer in self._peers.values():
             self._unlead(peer, group)
 
@@ -149,7 +152,7 @@ class NodeHeartbeats:
             peer.disputes.pop(group, None)
 
     def beat(self, node: NodeId, wall_ms: int = 0) -> NodeHeartbeat:
-        """The heartbeat for `node`, to be sent now."""
+        """Return the heartbeat to send to `node` now."""
         peer = self._peers[node]
         peer.sequence += 1
         known = peer.acked_version == peer.led.version
@@ -167,12 +170,12 @@ class NodeHeartbeats:
         )
 
     def defer_ack(self, sender: PeerInfo, beat: NodeHeartbeat, ack: NodeHeartbeatAck) -> bool:
-        """Whether `ack`, the answer to `beat`, can wait for this node's next heartbeat to `sender`: it says only what
-        the one before said. It halves the messages between idle nodes. False: it is to be sent now.
+        """Return whether `ack`, the response to `beat`, can wait for this node's next heartbeat to `sender` because it
+        repeats the previous one. This halves the messages between idle nodes. If False, send it now.
 
-        A leader relies on an acknowledgement from when it arrives. The one that waited is made when it leaves
-        (``deferred_ack``), and only if a heartbeat has arrived since the last one left: so it says as much about this
-        moment as one that is sent at once, and a node that hears nothing acknowledges nothing.
+        A leader relies on an acknowledgement from the moment it arrives. A deferred one is built when it is sent
+        (``deferred_ack``), and only if a heartbeat has arrived since the last one was sent. So it is as current as an
+        immediate one, and a node that receives nothing acknowledges nothing.
         """
         peer = self._peers.get(sender.node)
         if peer is None:
@@ -185,7 +188,7 @@ class NodeHeartbeats:
         return True
 
     def deferred_ack(self, node: NodeId) -> NodeHeartbeatAck | None:
-        """What is to leave with the heartbeat for `node` that is sent now."""
+        """Return the deferred acknowledgement to send with the current heartbeat to `node`, if any."""
         peer = self._peers[node]
         if not peer.unacked:
             return None
@@ -194,7 +197,7 @@ class NodeHeartbeats:
         return ack
 
     def on_ack(self, sender: PeerInfo, ack: NodeHeartbeatAck, now: Tick) -> list[tuple[GroupId, Term]]:
-        """Take an acknowledgement; returns (group, higher term) of leaderships that are over."""
+        """Process an acknowledgement, and return (group, higher term) for each leadership that it ends."""
         peer = self._peers.get(sender.node)
         if peer is None or ack.led_version > peer.led.version:
             return []
@@ -211,7 +214,7 @@ class NodeHeartbeats:
     # -- what other nodes lead -------------------------------------------------------------------------------------
 
     def heard(self, sender: PeerInfo, now: Tick) -> bool:
-        """A frame of `sender` arrived. True if its process is not the one heard before (a restart)."""
+        """Record that a frame from `sender` arrived. Return True if it is from a new process (a restart)."""
         peer = self._peers.get(sender.node)
         if peer is None:
             return False
@@ -230,35 +233,36 @@ class NodeHeartbeats:
         return restarted
 
     def lost(self, node: NodeId, boot: BootCount, now: Tick) -> bool:
-        """There is proof that this process of `node` is gone. False if another one was heard meanwhile."""
+        """Record proof that this process of `node` is dead. Return False if another process has been heard since."""
         if self.peer(node).boot not in (boot, 0):
             return False
         self._dead[node] = boot, now
         return True
 
     def is_outdated(self, sender: PeerInfo, now: Tick) -> bool:
-        """What `sender` says does not count: it is an earlier process of its node, or of no node of this cluster; or it
-        is gone, and its last words have yet to be read. Not for long: whatever the proof, who goes on talking lives."""
+        """Return whether frames from `sender` must be ignored: it is an earlier process of its node, is not a member,
+        or has just died and its last frames are still being read. The last case expires, because a process that keeps
+        sending is alive whatever the proof."""
         boot, since = self._dead.get(sender.node, (0, NEVER))
         return self.peer(sender.node).boot != sender.boot or (boot == sender.boot and now - since < LAST_WORDS)
 
     def reached(self, node: NodeId) -> None:
-        """A stream to `node` was established: whatever runs there is alive."""
+        """Record that a stream to `node` was established, so its process is alive."""
         self._dead.pop(node, None)
 
     def is_dead(self, member: ReplicaId) -> bool:
-        """The process that held this replica is known to be gone, or its node to speak for another disk."""
+        """Return whether the process that held this replica is known to be dead, or its node now has another store."""
         return member.node in self._dead or self.peer(member.node).store not in (0, member.store)
 
     def is_short(self, member: ReplicaId) -> bool:
-        """The disk of this replica is running full, or is full; or its node is about to stop."""
+        """Return whether this replica's disk is nearly or completely full, or its node is about to stop."""
         peer = self.peer(member.node)
         return peer.disk is not DiskLevel.AMPLE or peer.is_leaving
 
     def on_heartbeat(
         self, sender: PeerInfo, beat: NodeHeartbeat
     ) -> tuple[NodeHeartbeatAck, list[tuple[GroupId, Term]]]:
-        """Take a heartbeat; returns the answer, and (group, term) of leaderships that are new here."""
+        """Process a heartbeat. Return its acknowledgement, and (group, term) for each newly learned leadership."""
         peer = self._peers.get(sender.node)
         if peer is None:
             return NodeHeartbeatAck(beat.sequence, 0, {}), []
@@ -279,11 +283,12 @@ class NodeHeartbeats:
             peer.kafka_address = beat.kafka_address
             for group, _ in changed:
                 self._dispute(peer, group)
-        # Otherwise, if it leads other groups than we know of, the answer names the old version and the list follows.
+        # Otherwise, if it leads other groups than we know of, the acknowledgement names the old version and the list
+        # follows.
         return NodeHeartbeatAck(beat.sequence, peer.held_version, dict(sorted(peer.disputed.items()))), changed
 
     def term_changed(self, group: GroupId) -> None:
-        """The term of this node's replica changed, or the replica came or went."""
+        """Update the disputes after the local replica changed its term, or was created or removed."""
         for peer in self._peers.values():
             if group in peer.held:
                 self._dispute(peer, group)
@@ -317,14 +322,14 @@ class NodeHeartbeats:
         return peer.acked
 
     def plausible_wall(self, now: Tick, wall_ms: int) -> int:
-        """`wall_ms`, which this node's clock shows, as far as the clocks of the others bear it out: never earlier than
-        most of them, nor later. Of two clocks either may be wrong."""
+        """Return this node's clock reading `wall_ms`, clamped so that it is neither earlier nor later than most nodes'
+        clocks. With only two clocks it is unchanged, because either may be wrong."""
         offsets = [peer.wall_offset for peer in self._peers.values() if peer.wall_offset is not None]
         clocks = sorted([wall_ms, *[now + offset for offset in offsets]])
         return min(max(wall_ms, clocks[(len(clocks) - 1) // 2]), clocks[len(clocks) // 2])
 
     def is_steady(self, node: NodeId, since: Tick) -> bool:
-        """`node` was heard, and has acknowledged a heartbeat, at `since` or later."""
+        """Return whether `node` was heard from, and acknowledged a heartbeat, at `since` or later."""
         peer = self.peer(node)
         return min(peer.heard, peer.acked) >= since
 
@@ -333,36 +338,34 @@ class NodeHeartbeats:
         return now - self.peer(node).heard
 
     def is_gone(self, member: ReplicaId, now: Tick, adaptive_timeout: int) -> bool:
-        """Its process is known to be gone, or was not heard of for longer than `adaptive_timeout`."""
+        """Return whether the replica's process is known to be dead, or has been silent for over `adaptive_timeout`."""
         return self.is_dead(member) or self.silence(member.node, now) > adaptive_timeout
 
 
 STALL = 3
-"""So many heartbeats apart a process has no chance to tick only if it stood still."""
+"""A gap of this number of heartbeat intervals between ticks means that the process was paused."""
 
 
 class ReplicaTimers:
-    """When each group of a node wants to be looked at for the sake of time alone: a heap, not a loop over all of them.
+    """The timers of all replicas on a node, kept in a heap so that a tick does not visit every replica.
 
-    A group with nothing to do would still be looked at once per election timeout, to find that its leader lives, or its
-    followers. A thousand of them would be a thousand looks a second, each at a moment of its own. So a group that was
-    looked at in vain *rests* on the nodes that it heard of:
+    An idle group would still be ticked once per election timeout, only to find that its leader or its followers are
+    alive. A thousand groups would cause a thousand separate wake-ups per second. So a group whose tick had no effect
+    *rests* on the nodes that it depends on:
 
-        heap ──due──> tick ──nothing──> resting on nodes ──one of them is silent, or shaken; or an input──> heap
+        heap ──due──> tick ──nothing──> resting on nodes ──one is silent or less trusted; or an input──> heap
 
-    Nothing is decided later than without that. A node that was heard lately, at every look, can be the reason of no
-    election; once it was silent for `adaptive_timeout` ticks, all that rests on it is back in the heap before the first
-    of their timers runs out. What the node's word is worth for a group may also change by what the node says, which
-    ``on_less_contact`` reports, or by what is done with the group, which is an input, and ``reschedule`` follows. Nor
-    is anything decided sooner: a group takes in how lately it heard of the node while that still counts.
+    Resting delays no decision. A node that every check finds recently heard cannot be the cause of an election. Once it
+    has been silent for too long, all groups that rest on it are back in the heap before the first of their timers
+    expires. What a node's heartbeats prove for a group can also change through their content, which ``on_less_contact``
+    reports, or through an input to the group, which is followed by ``reschedule``. Nor does resting bring a decision
+    forward: a group records its last contact with the node while that contact still counts.
 
-    A process that stood still, as on a machine that was paused, has yet to read what the others said meanwhile. It
-    listens first: by what it knows at that moment all leaders would be silent, and all followers gone.
+    A process that was paused has not yet read what its peers sent meanwhile. It reads before it ticks, because
+    otherwise all leaders would seem silent and all followers gone.
 
-    ``_scheduled`` says which entry of the heap counts for a group; the others were overtaken, and are skipped.
-
-    `touch` is called with groups that have something to do. `adaptive_timeout`: of this node; without it, as where
-    nobody is ever late.
+    ``_scheduled`` identifies the valid heap entry of each group; superseded entries are skipped. `touch` is called for
+    groups that have work. Without `adaptive_timeout`, timeouts are those of a cluster in which no node is late.
     """
 
     def __init__(
@@ -382,15 +385,15 @@ class ReplicaTimers:
         self._adaptive_timeout = adaptive_timeout or AdaptiveTimeout(config, heartbeats)
         self._ticked = clock.tick()
         self._listens_until: Tick | None = None
-        """None: it does not have to."""
+        """After a pause, timers are suspended until this time. It is None otherwise."""
         self._heap: list[tuple[Tick, GroupId]] = []
         self._scheduled: dict[GroupId, Tick] = {}
         self._resting: dict[NodeId, set[GroupId]] = {}
-        """By node that they rest on. Those that were scheduled since may still be here."""
+        """The resting groups, by the node that they rest on. It may still contain groups that were scheduled since."""
         heartbeats.on_less_contact(self.wake)
 
     def reschedule(self, replica: Replica) -> None:
-        """Its deadline may be another one now."""
+        """Update the timer of a replica whose deadline may have changed."""
         wanted, group_id = replica.deadline(), replica.id
         if wanted != self._scheduled.get(group_id):
             if wanted is None:
@@ -400,12 +403,12 @@ class ReplicaTimers:
                 heappush(self._heap, (wanted, group_id))
 
     def forget(self, group_id: GroupId) -> None:
-        """The group is gone."""
+        """Cancel the timer of a removed group."""
         self._scheduled.pop(group_id, None)
 
     def nearest(self, otherwise: Tick) -> Tick:
-        """The first of all, `otherwise` included. A group that is written to moves its deadline at every entry: nobody
-        is to be woken for those that were overtaken."""
+        """Return the earliest deadline, or `otherwise` if that is earlier. A busy group moves its deadline with every
+        entry, so superseded deadlines are dropped to avoid needless wake-ups."""
         while self._heap and not self._counts(*self._heap[0]):
             heappop(self._heap)
         if self._listens_until is not None or not self._heap:
@@ -413,9 +416,9 @@ class ReplicaTimers:
         return min(otherwise, self._heap[0][0])
 
     def tick(self, now: Tick) -> None:
-        """Let time pass for every group whose time has come. To be called at every heartbeat at least."""
+        """Tick every group whose deadline has passed. Call this at least once per heartbeat interval."""
         stood_still, self._ticked = now - self._ticked > STALL * self._interval, now
-        if self._listens_until is not None:  # not twice in a row: a machine that is always late is to elect, too
+        if self._listens_until is not None:  # not twice in a row: an always late machine must still hold elections
             if now < self._listens_until:
                 return
             self._listens_until = None
@@ -430,7 +433,7 @@ class ReplicaTimers:
                 self.reschedule(group)
 
     def wake(self, node: NodeId, groups: Collection[GroupId] | None = None) -> None:
-        """What rests on `node`, of `groups` if they are named, is to be looked at again when its time comes."""
+        """Restart the timers of the groups that rest on `node`, or only of those in `groups` if given."""
         resting = self._resting.pop(node, set())
         if groups is not None:
             self._resting[node] = resting
@@ -445,15 +448,15 @@ class ReplicaTimers:
                     self.reschedule(group)
 
     def wake_silent(self, now: Tick) -> None:
-        """The same for nodes that were not heard for too long. To be called at every heartbeat."""
+        """Call ``wake`` for the nodes that have been silent for too long. Call this at every heartbeat."""
         since = self._heard_since(now)
         for node in sorted(self._resting):
             if not self._heartbeats.is_steady(node, since):
                 self.wake(node)
 
     def _heard_since(self, now: Tick) -> Tick:
-        """How long a node may be silent while groups rest on it. With the time between two heartbeats it must be less
-        than the shortest election timeout that any group has now."""
+        """Return the time since which a node must have been heard for groups to rest on it. That silence plus one
+        heartbeat interval must be less than the shortest current election timeout of any group."""
         return Tick(now - self._adaptive_timeout.shortest + 2 * self._interval)
 
     def _rests(self, replica: Replica, since: Tick) -> bool:

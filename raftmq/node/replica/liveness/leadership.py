@@ -1,7 +1,8 @@
-"""Which groups this node leads, the notices that announce their leaders to every node, and the elections it holds.
+"""Tracks the groups that this node leads, announces leaders to all nodes, and limits concurrent elections.
 
-A leadership ends before anything of its successor leaves: the node stops vouching for the group, then ends whatever
-waits for it. Notices only serve routing; a node without a replica learns from them where to send a call.
+A leadership ends before any message for its successor is sent: the node first stops vouching for the group in its
+heartbeats, then fails the waiting requests. Leader notices serve only routing. They tell a node without a replica where
+to forward a call.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from raftmq.node.replica.snapshots.install import SnapshotFetch
 class Barriers:
     """Linearizable reads: calls that wait until this replica has applied everything acknowledged before they began.
 
-    A barrier asks the core for a read index, which a quorum confirms in a round begun after the request (dissertation,
-    section 6.4), then waits until that index is applied. Watches are simpler: they wait for the high watermark to pass
-    an offset, for long polls.
+    A barrier requests a read index from the Raft core, which a quorum confirms in a round begun after the request
+    (dissertation, section 6.4), then waits until that index is applied. Watches are simpler: they wait for the high
+    watermark to pass an offset, for long polls.
 
     Callbacks get True when the condition holds, False when leadership was lost first. Each is called once.
     """
@@ -41,7 +42,7 @@ class Barriers:
         self._watches: dict[GroupId, dict[int, tuple[Offset, bool, Callable[[bool], None]]]] = {}
 
     def barrier(self, replica: Replica, now: Tick, done: Callable[[bool], None]) -> None:
-        """Ask. The caller must see to it that the group is looked at in the next round."""
+        """Request a read barrier. The caller must schedule the group for the next round."""
         number = next(self._numbers)
         self._asked[number] = (replica.id, done)
         try:
@@ -51,7 +52,7 @@ class Barriers:
             done(False)
 
     def granted(self, replica: Replica, number: int, index: LogIndex | None) -> None:
-        """The core confirmed the read at `index`, or never will (None)."""
+        """Record that the Raft core confirmed the read at `index`, or never will if `index` is None."""
         asked = self._asked.pop(number, None)
         if asked is None:
             return
@@ -68,7 +69,7 @@ class Barriers:
         return number
 
     def unwatch(self, group_id: GroupId, number: int) -> None:
-        """The caller no longer waits. Does nothing if ``done`` was called."""
+        """Cancel a watch. This does nothing if ``done`` was already called."""
         self._watches.get(group_id, {}).pop(number, None)
 
     def when_serving(self, replica: Replica, done: Callable[[bool], None]) -> None:
@@ -89,12 +90,12 @@ class Barriers:
                 watches.pop(number)[2](True)
 
     def follows(self, group_id: GroupId) -> None:
-        """This node does not lead the group: it may have been elected, and deposed again at once."""
+        """Fail the ``when_serving`` callbacks. This node may have been elected and deposed again at once."""
         for done in self._serving.pop(group_id, []):
             done(False)
 
     def lost(self, group_id: GroupId) -> None:
-        """This node no longer leads the group."""
+        """Fail all callbacks of a group that this node no longer leads."""
         for number, (asked_of, done) in list(self._asked.items()):
             if asked_of == group_id:
                 del self._asked[number]
@@ -107,10 +108,10 @@ class Barriers:
 
 
 class ReplicaEvents:
-    """What the node above wants to hear. The default hears nothing."""
+    """Callbacks through which replicas notify the rest of the node. By default they do nothing."""
 
     def leader_known(self, notice: LeaderNotice) -> None:
-        """Another leader, or another in-sync set, of a group is known."""
+        """Called when a new leader or a new in-sync set of a group becomes known."""
 
     def group_progressed(self, replica: Replica) -> None:
         """A replica on this node applied something, or its role changed."""
@@ -119,26 +120,27 @@ class ReplicaEvents:
         """Fetch a snapshot: its parts go to ``ReplicaManager.installer``."""
 
     def campaign_began(self, replica: Replica) -> None:
-        """A replica on this node asks for votes in a new term. (A pre-vote that fails begins none.)"""
+        """A replica on this node requests votes in a new term. A failed pre-vote starts no term."""
 
     def leadership_began(self, replica: Replica) -> None:
         """A replica on this node was elected."""
 
     def leadership_ended(self, replica: Replica) -> None:
-        """A replica on this node leads no more, or leads in another term now."""
+        """A replica on this node stopped leading, or now leads in another term."""
 
     def replica_started_over(self, group: GroupId, reason: str) -> None:
-        """What this node held of the group is damaged; its replica begins with nothing, suspect."""
+        """The local replica of the group was damaged, and restarts empty and suspect."""
 
     def history_conflict(self, replica: Replica, conflict: str) -> None:
         """The other replicas contradict what is committed on this node; ``replica_started_over`` follows if it can."""
 
     def replica_halted(self, replica: Replica) -> None:
-        """A replica on this node takes no further part; ``replica.halted`` says why."""
+        """A replica on this node has halted. ``replica.halted`` gives the reason."""
 
 
 class LeaderTable:
-    """See the module docstring. ``known`` holds the newest notice of each group, and is changed by ``learn`` alone."""
+    """The leaders of all groups as known to this node, and its own leaderships. ``known`` holds the latest notice for
+    each group, and only ``learn`` changes it."""
 
     def __init__(
         self,
@@ -158,19 +160,19 @@ class LeaderTable:
         self._lag_max = lag_max
         self._untold: dict[GroupId, LeaderNotice] = {}
         self.led: dict[GroupId, Replica] = {}
-        """Groups with a leadership here."""
+        """The groups that this node leads."""
         self.coordinated: dict[GroupId, Replica] = {}
-        """Those of them that are no partitions of users: of the controller, of consumer groups, of transactions."""
+        """The internal groups among them: the controller's, and those for consumer groups and transactions."""
         self.on_coordinating: list[Callable[[], None]] = []
         self.news = 0
-        """Counts the notices that were taken."""
+        """Number of notices accepted so far."""
         self._vouched: dict[GroupId, frozenset[ReplicaId]] = {}
         """Members whose nodes learn from the heartbeats that this node leads the group."""
 
     # -- leaderships -------------------------------------------------------------------------------------------------
 
     def changed(self, replica: Replica) -> bool:
-        """Role, term or leader is another. Returns whether a leadership began."""
+        """Handle a change of role, term or leader, and return whether a leadership began."""
         leads = replica.is_leader
         if replica.leadership is not None and (not leads or replica.leadership.term != replica.node.term):
             self.end(replica)
@@ -197,7 +199,7 @@ class LeaderTable:
         return begins
 
     def end(self, replica: Replica) -> None:
-        """This node no longer leads the group."""
+        """End this node's leadership of the group."""
         if replica.leadership is not None:
             self._heartbeats.unlead(replica.id)
             replica.leadership.lost()
@@ -209,13 +211,13 @@ class LeaderTable:
         self._barriers.lost(replica.id)
 
     def progressed(self, replica: Replica) -> None:
-        """Something was persisted, committed, applied or acknowledged in a group that is led here."""
+        """Handle entries that were persisted, committed, applied or acknowledged in a group that this node leads."""
         assert replica.leadership is not None
         if replica.node.membership.all != self._vouched.get(replica.id):
             self.vouch(replica)
         now = self._clock.tick()
         replica.leadership.progressed(now)
-        if not replica.leadership.all_in_sync:  # replicas leave by what ``tick`` is called for
+        if not replica.leadership.all_in_sync:  # replicas leave the set only through ``tick``
             self._announce(replica, now)
 
     def vouch(self, replica: Replica) -> None:
@@ -226,7 +228,7 @@ class LeaderTable:
             self._heartbeats.lead(replica.id, replica.leadership.term, nodes)
 
     def tick(self, replica: Replica, now: Tick) -> None:
-        """Time has passed, or another node is relied upon less: the in-sync set may be smaller."""
+        """Recheck the in-sync set, which may shrink when time passes or a peer's state gets worse."""
         if replica.leadership is not None:
             replica.leadership.tick(now)
             self._announce(replica, now)
@@ -245,7 +247,7 @@ class LeaderTable:
             self.learn(notice)
 
     def learn(self, notice: LeaderNotice) -> None:
-        """Take a notice, unless a newer one is known. A term has one process as its leader, which numbers them."""
+        """Accept a notice unless a newer one is known. Each term has one leader process, which numbers its notices."""
         known = self.known.get(notice.group)
         if known is not None and known.term > notice.term:
             return
@@ -266,7 +268,7 @@ class LeaderTable:
         return Frame(notices=tuple(untold[group_id] for group_id in sorted(untold)))
 
     def mine(self) -> Frame | None:
-        """Everything that this node leads, for a node that may know nothing of it."""
+        """Return notices for all groups that this node leads, for a peer that may not know them."""
         notices = tuple(notice for _, notice in sorted(self.known.items()) if notice.leader == self._me)
         return Frame(notices=notices) if notices else None
 
@@ -275,28 +277,29 @@ PLACES = 32
 PLACES_MIN = 2
 TRIES = 50
 FIRST_WORD = 3
-"""So many timers the others let run out for the replica that has the first word, and as many again whenever its node
-was elected somewhere: then its turn may yet come."""
+"""Number of election timeouts that other replicas let pass for the preferred leader of a new group. The count restarts
+whenever its node wins an election, because this group's turn may still come."""
 
 
 class ElectionLimiter:
-    """So many elections at a time, of all the groups on a node.
+    """Limits the number of concurrent elections across all groups on a node.
 
-    A node that is given a thousand partitions, or hears that the leader of as many is dead, would ask for votes in all
-    of them at once. Where that takes the machine longer than an election timeout the answers come too late, all ask
-    again, and hardly a leader is ever elected. So a replica needs a slot to campaign, or waits for one:
+    A node that is given a thousand partitions, or learns that the leader of as many is dead, would request votes in all
+    of them at once. If that takes longer than an election timeout, the responses arrive too late, all replicas campaign
+    again, and hardly any leader is elected. So a replica needs a slot to campaign:
 
-        timer, or new ──campaign_allowed──> place ──elected, lost, or too late──> place for the next that waits
-                             └─────> waits ────────────────────────────────────────^
+        timer, or new ──campaign_allowed──> slot ──elected, lost, or timed out──> slot for the next in line
+                              └─────> waits ──────────────────────────────────────^
 
-    How many places there are follows what the nodes manage, as TCP's window does: half as many after an election that
-    found no end in time, one more after each that did.
+    The number of slots adapts like TCP's congestion window: it halves after an election that timed out, and grows by
+    one after each that finished in time.
 
-    A group that cannot reach a majority needs no slot: it gets no answers, and must not stand in the way of those
-    that can elect. In a new group the replica that is to lead has the first word: it may wait long for its place, and
-    others, whose timers run out meanwhile, would only take its votes.
+    A group that cannot reach a majority needs no slot. It gets no responses, and must not block groups that can elect.
+    In a new group the preferred leader goes first: it may wait long for its slot, and other replicas whose timers
+    expire meanwhile would only take its votes.
 
-    `timeout`: the election timeout. So long a place is kept at most, and a silent node counts as reachable.
+    `timeout` returns the election timeout. A slot is held, and a silent node counts as reachable, for at most that
+    long.
     """
 
     def __init__(
@@ -307,35 +310,35 @@ class ElectionLimiter:
         self._timeout = timeout
         self._places = PLACES
         self._cleared: Tick | None = None
-        """When places were taken back last."""
+        """When slots were last reclaimed."""
         self._standing: dict[GroupId, Tick] = {}
-        """Since when each has its place."""
+        """The groups that hold a slot, and since when."""
         self._waiting: dict[GroupId, Term] = {}
-        """In which term each of them came."""
+        """The groups that wait for a slot, with the term in which each began to wait."""
         self._new: dict[GroupId, int] = {}
-        """Groups whose first replica is here, and how often it asks yet: at every heartbeat, while the others create
-        theirs."""
+        """New groups whose preferred leader is on this node, with the campaigns left. It campaigns at every heartbeat
+        while the other nodes create their replicas."""
         self._first_word: dict[GroupId, tuple[ReplicaId, int, int]] = {}
-        """New groups that another replica should lead, how many more timers it has for it, and which version of its
-        node's led set was known then."""
+        """New groups with a preferred leader elsewhere: that replica, the timeouts still granted to it, and the last
+        seen version of its node's led set."""
 
     def add(self, group_id: GroupId, now: Tick) -> None:
-        """It is new, and its replica here should lead."""
+        """Register a new group that the local replica should lead."""
         self._new[group_id] = TRIES
         self._stand([group_id], now)
 
     def leave_to(self, group_id: GroupId, first: ReplicaId) -> None:
-        """It is new, and `first` should lead it."""
+        """Register a new group that `first` should lead."""
         self._first_word[group_id] = first, FIRST_WORD, self._heartbeats.peer(first.node).held_version
 
     def entered(self, replica: Replica) -> None:
-        """The term of `replica` may be another: with its first one it is new no more."""
+        """Handle a possible change of term. A group stops being new with its first term."""
         if replica.node.term:
             self._new.pop(replica.id, None)
             self._first_word.pop(replica.id, None)
 
     def forget(self, group_id: GroupId) -> None:
-        """The group is gone."""
+        """Forget a removed group."""
         for known in (self._new, self._first_word, self._waiting, self._standing):
             known.pop(group_id, None)
 
@@ -345,7 +348,7 @@ class ElectionLimiter:
         return bool(self._waiting)
 
     def campaign_allowed(self, replica: Replica, now: Tick) -> bool:
-        """Whether it has a place now. If not, it waits for ``hold_next``, or has let another go first."""
+        """Return whether the replica may campaign now. If not, it waits for ``hold_next`` or lets another go first."""
         if replica.id == CONTROLLER_GROUP or not self._can_win(replica, now):
             return True
         if replica.id in self._standing:
@@ -404,7 +407,7 @@ class ElectionLimiter:
         return True
 
     def _is_open(self, group_id: GroupId, term: Term) -> bool:
-        """It has no leader, and no election has begun since `term`."""
+        """Return whether the group has no leader and no election has begun since `term`."""
         node = self._hosted[group_id].node
         return node.leader is None and node.term == term
 
@@ -417,7 +420,7 @@ class ElectionLimiter:
         return bool(quorum_value(replica.node.membership, is_there))
 
     def _clear(self, now: Tick) -> None:
-        """Take back the places of those that need none any more."""
+        """Reclaim the slots of elections that have finished or timed out."""
         timeout, late = self._timeout(), False
         for group_id, since in list(self._standing.items()):
             if not _stands(self._hosted[group_id]):
@@ -432,6 +435,6 @@ class ElectionLimiter:
 
 
 def _stands(replica: Replica) -> bool:
-    """A leader does until its majority has heard of it."""
+    """Return whether the replica is still campaigning. A new leader counts until a majority has heard from it."""
     role = replica.node.role
     return role in (Role.PRE_CANDIDATE, Role.CANDIDATE) or (role is Role.LEADER and not replica.can_serve())

@@ -1,10 +1,10 @@
-"""How a led set (see ``liveness``) gets to another node at a cost that grows with what has changed, not with the set.
+"""Sends a led set (see ``heartbeats``) to a peer at a cost that grows with the changes, not with the set.
 
-Each change makes a new version. Whoever has acknowledged a version is sent the groups that have changed since, each as
-it is now. That is right for the holder of *any* version from that one on: a group that is not named has been the same
-in all of them. So it does no harm that heartbeats and acknowledgements are lost, late or repeated. A receiver that
-holds an earlier version, or a later one than the heartbeat's, takes nothing, and its acknowledgement says what it
-holds. Where the changes since then are not known any more, it gets the whole set.
+Each change creates a new version. A peer that has acknowledged a version is sent the current state of every group that
+has changed since. That delta is correct for the holder of *any* version from that one on, because a group that is not
+listed is the same in all of them. So lost, late or repeated heartbeats and acknowledgements do no harm. A receiver that
+holds an earlier version, or a later one than the heartbeat's, ignores the delta and acknowledges the version that it
+holds. If the changes since that version are no longer known, it gets the whole set.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from raftmq.common.ids import GroupId, Term
 from raftmq.node.interfaces import LedSet
 
 _LEFT = Term(0)
-"""Nobody leads in this term."""
+"""Marks a group that has left the set. No leader ever has term 0."""
 _REMEMBERED = 64
-"""Changes, beyond as many as the set has groups."""
+"""Number of changes that are remembered beyond the size of the set."""
 
 
 class LedGroups:
@@ -42,7 +42,7 @@ class LedGroups:
         self._change(group)
 
     def for_holder_of(self, version: int) -> LedSet:
-        """What brings a node from `version` to the present one. 0: from nothing."""
+        """Return the update from `version` to the current version. Version 0 gets the whole set."""
         if version < self._since:
             return LedSet(self.version, dict(sorted(self.terms.items())))
         changes = {group: self.terms.get(group, _LEFT) for group in sorted(self._changed_in)}
@@ -57,15 +57,15 @@ class LedGroups:
     def _change(self, group: GroupId) -> None:
         self.version += 1
         self._changed_in[group] = self.version
-        if len(self._changed_in) > len(self.terms) + _REMEMBERED:  # the node is away, while topics come and go
+        if len(self._changed_in) > len(self.terms) + _REMEMBERED:  # the peer is down while topics change
             self._since, self._changed_in = self.version, {}
 
 
 def differences(
     led: LedSet, held: Mapping[GroupId, Term], held_version: int
 ) -> tuple[list[tuple[GroupId, Term]], list[GroupId]] | None:
-    """The leaderships that `led` has and `held` has not, and the groups of those that `held` has and `led` has not.
-    None: `led` has changes that do not apply to what is held."""
+    """Return the leaderships that are new in `led`, and the groups whose leadership in `held` has ended. Return None if
+    `led` is a delta that does not apply to the held version."""
     if led.since and not led.since <= held_version <= led.version:
         return None
     new = [(group, term) for group, term in sorted(led.terms.items()) if term not in (_LEFT, held.get(group))]

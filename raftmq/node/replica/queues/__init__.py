@@ -1,19 +1,21 @@
-"""Queues of the partitions that this node leads: who waits for messages, and what goes into the log for them.
+"""The leader's side of queue groups: it tracks the waiting workers and proposes log entries for them.
 
-    local_queues       finds the leader of a partition's queues, or of one group
-      └ queue_leader   one partition, one term: requests of a moment become one entry of the log
-          ├ group_leader      one group: its calls, who waits, what is granted
-          │   ├ lookahead     records that the group comes to know
-          │   ├ sweeper       records that are too old, too many, or purged
-          │   ├ worker_line   whose turn it is, where only one worker is active
-          │   ├ scope         ties delivery tokens to one group of one cluster
-          │   └ peek          looking at records, and redriving parked ones
-          ├ pending_receives  calls for messages, and those that may be repeated because their answer was lost
-          └ records           decoded once for all workers that receive them
-    requests           what the calls take and return
-    settings           what a partition is told of a group's settings
-    maintenance        what is done every second, whether a worker calls or not
+    local_queues          finds the leader of a partition's queues, or of one group
+    └ queue_leader        one partition, one term: batches concurrent requests into one log entry
+      ├ group_leader      one group: serves receive calls and grants leases
+      │ ├ lookahead       enqueues new records into the group
+      │ ├ sweeper         removes records that expire, overflow or are purged
+      │ ├ worker_line     chooses the worker of a group with a single active worker
+      │ ├ scope           ties delivery tokens to one group of one cluster
+      │ ├ settling        transactional acknowledgements, lease extensions and statuses
+      │ └ peek            inspects records, and redrives or drops parked ones
+      ├ pending_receives  waiting receive calls, and those that a client may retry
+      └ records           decodes records once for all workers
+    requests              the request and result types
+    settings              a group's settings as a partition stores them
+    maintenance           periodic work, whether or not a worker calls
 
-Nothing is decided here about any message. Entries hold requests, which every replica decides alike when it applies them
-(``raftmq.core.partition.queues``); what is kept here is who asked, and ends with the leadership.
+This package decides nothing about any message. Log entries hold requests, which every replica decides identically when
+it applies them (``raftmq.core.partition.queues``). Only the waiting callers are kept here, and they end with the
+leadership.
 """

@@ -1,13 +1,14 @@
-"""One queue group in one partition that is led here: its calls, and who gets which messages.
+"""Serves the calls of one queue group in one partition that this node leads, and assigns messages to workers.
 
     receive ──> pending ──grant──> log ──applied──> lease ──read──> deliveries
                    ^                                  └─unreadable: parked; too large: released
     records ──enqueue, ahead of demand──> log ──> ready
 
-Calls are served in order of arrival. What is ready is known from the applied state, less what grants in flight may
-take of it. A call is served by all that was committed when it arrived (its *horizon*): it is not granted anything while
-a priority may be among unseen records, or a record that is too old or too many among ready ones, and not answered with
-nothing before the group has looked that far. Only a backlog that takes longer than PATIENCE_S is not waited for.
+Calls are served in order of arrival. The ready records are those in the applied state, minus what grants in flight may
+take. A call takes into account everything that was committed when it arrived (its *horizon*). It is granted nothing
+while an unseen record may have a priority, or a ready record may be expired or over the limit. It does not get an empty
+response before the group has seen all records up to the horizon. Only a backlog that takes longer than ``TIMEOUT_S`` is
+not waited for.
 """
 
 from __future__ import annotations
@@ -75,16 +76,17 @@ _log = structlog.get_logger(__name__)
 
 TIMEOUT_S = 3.0
 HELD_MS = 250
-"""A call that waits for an enqueue or a sweep is looked at again after so long at the latest: that may have failed."""
+"""A call that waits for an enqueue or a sweep is rechecked after this time at the latest, in case that failed."""
 GRANT_TIMEOUT_MS = 5_000
 """How long a call waits for its grant to be committed, besides its wait for messages."""
 PAUSED_RETRY_MS = 1_000
 UNREADABLE = "UNREADABLE"
-"""Why a record is parked whose batch is not what its header says."""
+"""The reason given for parking a record whose batch does not match its header."""
 
 
 class QueueGroupLeader:
-    """See the module docstring. Every call raises NotLeader where leadership ends before anything was done."""
+    """The leader of one queue group in one partition, as the module docstring describes. Every call raises NotLeader if
+    leadership ends before it had any effect."""
 
     def __init__(self, leader: QueueLeader, record: QueueGroupRecord) -> None:
         self.leader = leader
@@ -96,28 +98,28 @@ class QueueGroupLeader:
         self._granted: dict[PendingReceive, None] = {}
         """Calls with a grant in flight."""
         self._granting = 0
-        """Records that these may take."""
+        """Number of records that the grants in flight may take."""
         self.lookahead = Lookahead(self)
         self.sweeper = Sweeper(self)
         self._line: WorkerLine | None = None
         self._is_held = False
-        """The first call that could be served waits for an enqueue or a sweep."""
+        """Whether the first call that could be served is waiting for an enqueue or a sweep."""
         self._told = (0, 0)
         """How many records had been parked, and the version of the settings, when dead letters were last reported."""
         self._is_configuring = False
         self._breaker: tuple[int, int] | None = None
-        """Until when it was open, and how often it had opened, at the last call of ``log_breaker``."""
+        """The circuit breaker's deadline and open count at the last call of ``log_breaker``."""
         self._closed: RaftmqError | None = None
-        """Why pending calls get nothing any more."""
+        """The error with which pending calls fail, once the group is closed."""
 
     @property
     def state(self) -> QueueGroup | None:
-        """As applied here; None: the partition does not know the group yet."""
+        """The group's applied state, or None if the partition does not know the group yet."""
         return self._states.get(self.queue)
 
     @property
     def is_watched(self) -> bool:
-        """Whether what time brings is applied on time, and not within a second: somebody may be waiting for it."""
+        """Whether timed events must be applied promptly instead of within a second, because a client may be waiting."""
         settings = self.record.settings
         return bool(
             settings.message_ttl_ms or settings.at_expiry == "park" or settings.drops_exactly
@@ -138,10 +140,10 @@ class QueueGroupLeader:
     # -- receive -----------------------------------------------------------------------------------------------------
 
     async def receive(self, request: ReceiveRequest) -> Received:
-        """Lease messages as soon as there are some; none after ``request.wait_ms``.
+        """Lease messages as soon as there are any, or return none after ``request.wait_ms``.
 
-        A caller that is cancelled releases what it was about to get. A repeated call (``request.attempt_id``) gets the
-        messages of the first one, or waits in its place. Raises QueuePaused.
+        A cancelled caller releases the messages that it was about to get. A retry (``request.attempt_id``) gets the
+        messages of the original call, or waits in its place. Raises QueuePaused.
         """
         if request.leaves:
             self._leave(request.worker)
@@ -168,7 +170,7 @@ class QueueGroupLeader:
                 granted = still_leased(self.state, granted, secret, self.leader.stamp()[0])
             deliveries = await self._deliver(granted, secret, pending.request.bytes)
         except BaseException as error:
-            if pending.answer is answer:  # else a repetition has taken over the call
+            if pending.answer is answer:  # otherwise a retry has taken over the call
                 self._abandon(pending)
                 if not isinstance(error, asyncio.CancelledError):
                     retries.forget(self.queue, request.attempt_id, pending)
@@ -182,12 +184,13 @@ class QueueGroupLeader:
 
     @property
     def ready(self) -> int:
-        """Messages that are ready or unseen."""
+        """Number of messages that are ready or not yet seen by the group."""
         state, hidden = self.state, self.leader.extents.hidden
         return 0 if state is None else state.ready + hidden.visible(state.frontier, self.leader.next_offset)
 
     def _leave(self, worker: str) -> None:
-        """The calls of a worker end with nothing, also those with a grant in flight, and it loses its place."""
+        """End a worker's calls without messages, including those with a grant in flight, and remove it from the
+        line."""
         for call in [*self._pending, *self._granted]:
             if call.request.worker == worker and not call.is_abandoned:
                 self._abandon(call)
@@ -197,8 +200,8 @@ class QueueGroupLeader:
         self.leader.wake()
 
     async def ack_and_receive(self, acks: SettleRequest, request: ReceiveRequest) -> tuple[list[Status], Received]:
-        """Both, as one entry of the log if there are messages: the two are proposed in the same pass. If the first
-        fails, the second releases what it was about to get."""
+        """Settle and receive in one log entry if there are messages, by proposing both in the same pass. If settling
+        fails, the receive releases the messages that it was about to get."""
         settling, receiving = asyncio.ensure_future(self.settle(acks)), asyncio.ensure_future(self.receive(request))
         try:
             return await asyncio.gather(settling, receiving)
@@ -206,7 +209,7 @@ class QueueGroupLeader:
             receiving.cancel()
 
     def add_call(self, request: ReceiveRequest) -> PendingReceive:
-        """Let a call wait behind those that are pending."""
+        """Queue a call behind the pending ones."""
         loop, leader = asyncio.get_running_loop(), self.leader
         now = loop.time()
         pending = PendingReceive(request, loop.create_future(), now, leader.next_offset, leader.stamp()[1], now)
@@ -215,12 +218,12 @@ class QueueGroupLeader:
         return pending
 
     def end_wait(self, pending: PendingReceive) -> None:
-        """The call gets what is in flight for it, or nothing."""
+        """End a call's wait. It gets the messages of a grant in flight, or none."""
         pending.is_due = True
         self.leader.wake()
 
     def end_waits(self) -> None:
-        """All calls that wait get what is in flight for them, or nothing."""
+        """End the waits of all pending calls."""
         for pending in self._pending:
             self.end_wait(pending)
 
@@ -235,9 +238,12 @@ class QueueGroupLeader:
             self._release(granted, secret, granted.offsets)
 
     async def _deliver(self, granted: Granted, secret: bytes, max_bytes: int) -> list[Delivery]:
-        """The messages of a lease, in order. Those beyond `max_bytes` are released; those of a batch that cannot be
-        read are parked, because another delivery would change nothing. A record that the log has no longer was taken
-        from the lease (it would be held otherwise): by a seek, or because the lease is over."""
+        """Return the messages of a lease, in order.
+
+        Messages beyond `max_bytes` are released. Those in an unreadable batch are parked, because redelivery would not
+        help. A record that is no longer in the log has left the lease, through a seek or because the lease ended;
+        otherwise it would be held outside the log.
+        """
         deliveries: list[Delivery] = []
         unreadable: list[int] = []
         offsets = iter(granted.offsets)
@@ -260,7 +266,7 @@ class QueueGroupLeader:
             record = batch.records[offset - base]
             first_ms = granted.wall_ms if attempt == 1 else granted.first_ms.get(offset, 0)
             deliveries.append(Delivery(lease, offset, record, attempt, failures, batch.wall_ms, first_ms))
-            # Not the mean size of its batch: several large ones would exceed what a client takes.
+            # Use the record's own size, not its batch's mean: several large ones would exceed what a client accepts.
             max_bytes -= record.ByteSize()
             if max_bytes <= 0:
                 break
@@ -271,7 +277,7 @@ class QueueGroupLeader:
         return deliveries
 
     def _release(self, granted: Granted, secret: bytes, offsets: Sequence[int]) -> None:
-        """Give back what no caller has got."""
+        """Release messages that no caller has received."""
         if offsets:
             op = Settle(self.queue, granted.lease, secret, SettleKind.RELEASE, list(offsets))
             self._submit(replace(op, undelivered=self.leader.settings_context().has_sweeps))
@@ -282,7 +288,7 @@ class QueueGroupLeader:
     # -- settle ------------------------------------------------------------------------------------------------------
 
     async def settle(self, request: SettleRequest) -> list[Status]:
-        """What became of each message."""
+        """Settle messages and return the status of each."""
         tokens, leases = request.tokens, self._scope.without_foreign(by_lease(request.tokens), self.state)
         if request.undelivered and not self.leader.settings_context().has_sweeps:
             request = replace(request, undelivered=False)
@@ -293,11 +299,13 @@ class QueueGroupLeader:
         return statuses
 
     async def publish(self, request: PublishRequest) -> Ack | list[int]:
-        """Acknowledge messages and append a batch, as one entry. Returns instead which of the messages have a processed
-        key that was known before, if any have: those are acknowledged then, and nothing else has happened.
+        """Acknowledge messages and append a batch atomically, in one entry.
 
-        Raises LeaseExpired (nothing has happened), DeadlineExceeded, and what refuses records. A request that waits for
-        room in the partition delays no other, and has no lease extended.
+        If some of the messages have a key that was already processed, return their positions instead. Those messages
+        are acknowledged, and nothing else happens.
+
+        Raises LeaseExpired (nothing has happened), DeadlineExceeded, or an admission error. A request that blocks on a
+        full partition delays no other request, and its leases are not extended.
         """
         leader, acks, keys = self.leader, request.acks, request.acks.processed_keys
         deadline = Tick(leader.clock.tick() + acks.timeout_ms)
@@ -326,13 +334,13 @@ class QueueGroupLeader:
     # -- other calls -------------------------------------------------------------------------------------------------
 
     async def execute(self, op: QueueOp, timeout_ms: int) -> QueueAnswer:
-        """The answer to one op, behind one that makes the group known to the partition if that is needed."""
+        """Execute one op and return its result. The group is registered in the partition first if necessary."""
         self.configure()
         (answer,) = await self.leader.execute_all([op], timeout_ms)
         return answer
 
     async def processed(self, keys: Sequence[bytes], timeout_ms: int) -> list[tuple[int, Processed]]:
-        """Which of `keys` are remembered, by position. Linearizable: covers all that was acknowledged before."""
+        """Return the positions and records of the `keys` that were processed. The read is linearizable."""
         await self.leader.partitions.barrier(self.leader.partition, timeout_ms)
         state = self.state
         if state is None:
@@ -341,7 +349,7 @@ class QueueGroupLeader:
         return [(position, known) for position, known in found if known is not None]
 
     def depth(self) -> GroupDepth:
-        """How many records are in which state, as applied here."""
+        """Return the number of records in each state, from the applied state."""
         machine, state, hidden = self.leader.machine, self.state, self.leader.extents.hidden
         if state is None:
             return GroupDepth(None, hidden.visible(machine.whole_from, machine.next_offset))
@@ -356,10 +364,10 @@ class QueueGroupLeader:
     peek, routed, redrive, drop_parked = peek.peek, peek.routed, peek.redrive, peek.drop_parked
 
     async def cancel(self, offset: Offset, timeout_ms: int) -> bool:
-        """Do not deliver a record that is not due yet. False: it was too late. Raises OffsetOutOfRange.
+        """Cancel the delivery of a record that is not due yet. Return False if it is too late. Raises OffsetOutOfRange.
 
-        A repeated call gets the same answer until the record would have been due: a record that is final by then was
-        cancelled.
+        A retry gets the same result until the record would have been due, because a record that is final before then
+        must have been cancelled.
         """
         leader = self.leader
         if not leader.machine.log_start_offset <= offset < leader.machine.next_offset:
@@ -378,7 +386,7 @@ class QueueGroupLeader:
     # -- serving pending calls ---------------------------------------------------------------------------------------
 
     def serve(self) -> None:
-        """Propose what pending calls can get now, and then what is due without them."""
+        """Propose grants for the pending calls, and then any other work that is due."""
         state, self._is_held = self.state, False
         if self._pending:
             self.configure()
@@ -412,8 +420,8 @@ class QueueGroupLeader:
         return list(self._pending) if self._line is None else list(filter(self._is_served, self._pending))
 
     def _grant_ready(self, state: QueueGroup, calls: Sequence[PendingReceive], wanted: int, urgent: int) -> None:
-        """Several calls share what is ready: the first one would take all of it. A single call gets what is ready when
-        its grant is applied. `urgent`: see ``Sweeper.urgent_below``."""
+        """Grant ready messages. Several calls share them, because the first would otherwise take all. A single call
+        gets whatever is ready when its grant is applied. See ``Sweeper.urgent_below`` for `urgent`."""
         tick, wall_ms = self.leader.stamp()
         left = state.grantable(tick) + self.lookahead.arriving - self._granting
         if left <= 0 and not self._granting and due_in_ms(state, tick, wall_ms) == 0:
@@ -422,7 +430,7 @@ class QueueGroupLeader:
         for pending in calls:
             if left <= 0:
                 return
-            # What is being read goes along, if the call has room for it: one entry, and one answer, for both.
+            # Wait for records that are being read if the call can take them: one entry and one response serve both.
             needed = pending.horizon if self.lookahead.is_reading and left < pending.request.messages else urgent
             is_early = self.lookahead.covered(state) < min(needed, pending.horizon) and _is_patient(pending)
             if is_early or self.sweeper.holds_back(state, pending):
@@ -437,7 +445,7 @@ class QueueGroupLeader:
             self._grant(pending, count)
 
     def _run_max(self, call: PendingReceive) -> int:
-        """As ``Grant.run_max``."""
+        """Return the value of ``Grant.run_max`` for a call."""
         run_max = call.request.run_max
         is_wanted = run_max > 1 and self.record.settings.ordered_by_key
         return run_max if is_wanted and self.leader.settings_context().has_sweeps else 0
@@ -456,7 +464,7 @@ class QueueGroupLeader:
         return is_open and self._is_served(call) and _is_patient(call)
 
     def _report_parked(self, state: QueueGroup) -> None:
-        """Say that there are dead letters to be sent, once for each time that more are parked."""
+        """Report that there are dead letters to send, once each time more records are parked."""
         told = state.counters[QueueCounter.PARKED], self.record.version
         if told != self._told:
             self._told = told
@@ -499,7 +507,7 @@ class QueueGroupLeader:
             _fail(call, error.copy())
 
     def due_in_ms(self) -> int | None:
-        """When time alone gives ``serve`` something to do; None: never."""
+        """Return the time until ``serve`` has timed work to do, or None if it has none."""
         state = self.state
         if state is None:
             return None
@@ -517,7 +525,7 @@ class QueueGroupLeader:
     # -- what the partition has to know ------------------------------------------------------------------------------
 
     def configure(self) -> None:
-        """Propose the group's settings to the partition, if it does not have the newest."""
+        """Propose the group's settings if the partition does not have the latest."""
         state = self.state
         newest = age_of(self.record, self.leader.settings_context())
         if self._is_configuring or (state is not None and state.settings.age >= newest):
@@ -536,14 +544,14 @@ class QueueGroupLeader:
         return Configure(self.queue, settings, self.leader.next_offset if is_latest else Offset(0))
 
     def fail_if_refused(self, answer: QueueAnswer | RaftmqError) -> None:
-        """What pending calls need first cannot be proposed now: their clients repeat them. Proposed again from here, it
-        would be refused in every pass of the event loop while leadership is being handed over."""
+        """Fail the pending calls if an op that they need cannot be proposed now; their clients will retry. Retrying
+        here would be rejected in every pass of the event loop while leadership is being transferred."""
         if isinstance(answer, RaftmqError) and answer.outcome is Outcome.NOT_APPLIED:
             self.fail_pending(answer)
 
     def log_breaker(self) -> None:
-        """To be called regularly: log that the circuit breaker has opened or closed since the last call, or that it is
-        open when leadership begins."""
+        """Log that the circuit breaker has opened or closed since the last call, or that it is open when leadership
+        begins. Call this periodically."""
         state = self.state
         if state is None:
             return
@@ -569,7 +577,7 @@ async def _granted(answer: asyncio.Future[tuple[Granted, bytes]], limit_ms: int)
 
 
 def due_in_ms(state: QueueGroup, tick: int, wall_ms: int) -> int | None:
-    """When time alone changes what a grant gets; 0: it has changed; None: never."""
+    """Return the time until a timer changes what a grant gets: 0 if it already has, or None if none will."""
     waits = (
         _until(state.next_tick(), tick), _until(state.next_wall(), wall_ms), _until(state.grantable_from(tick), tick)
     )  # fmt: skip
@@ -588,4 +596,4 @@ def _fail(pending: PendingReceive, error: RaftmqError) -> None:
     if not pending.answer.done():
         pending.answer.set_exception(error)
         if pending.is_abandoned:
-            pending.answer.exception()  # nobody else will look at it
+            pending.answer.exception()  # mark the exception as retrieved

@@ -16,14 +16,15 @@ from raftmq.node.replica.queues.settings import SettingsContext
 from raftmq.node.replica.reading import led, until_serving
 
 SERVING_MS = 5_000
-"""How long a call waits for a leader that has only just been elected."""
+"""How long a call waits for a newly elected leader to start serving."""
 
 
 class LocalQueues:
-    """Every method runs on the event loop, and raises NotLeader where another node (or none) leads the partition.
+    """The entry point to the queues of all partitions that this node leads.
 
-    ``entropy`` returns so many random bytes. ``settings_context`` is that of a partition's topic. `cache_bytes`: of
-    decoded records, for all partitions.
+    Every method runs on the event loop, and raises NotLeader unless this node leads the partition. ``entropy`` returns
+    the given number of random bytes, and ``settings_context`` returns the context of a partition's topic. `cache_bytes`
+    limits the decoded records of all partitions together.
     """
 
     def __init__(
@@ -41,25 +42,25 @@ class LocalQueues:
         self._cache = RecordCache(cache_bytes)
         self._leaders: dict[GroupId, QueueLeader] = {}
         self.on_parked: OnParked = lambda *_: None
-        """To be set before the first call."""
+        """The callback for new dead letters. It must be set before the first call."""
 
     @property
     def leaders(self) -> Mapping[GroupId, QueueLeader]:
-        """Of partitions that are led here, or were a moment ago."""
+        """The queue leaders of the partitions that this node leads, or led a moment ago."""
         return self._leaders
 
     async def group(self, partition: GroupId, record: QueueGroupRecord) -> QueueGroupLeader:
-        """The leader of a queue group in a partition, once that serves."""
+        """Return the leader of a queue group in a partition, once the partition is serving."""
         await until_serving(self._partitions.replicas, self.clock, partition, Tick(self.clock.tick() + SERVING_MS))
         return self.leader(partition).group(record)
 
     def ready(self, partition: GroupId, record: QueueGroupRecord) -> int:
-        """How many messages a group has that are ready or unseen; 0, and no error, where it is not served here."""
+        """Return the number of a group's messages that are ready or unseen, or 0 if this node does not serve it."""
         replica = self._partitions.replicas.led.get(partition)
         return self.leader(partition).group(record).ready if replica is not None and replica.can_serve() else 0
 
     def leader(self, partition: GroupId) -> QueueLeader:
-        """Of a partition that serves."""
+        """Return the queue leader of a partition that is serving."""
         replica = led(self._partitions.replicas, partition)
         leader = self._leaders.get(partition)
         if leader is None or not leader.leads(replica):
@@ -72,15 +73,15 @@ class LocalQueues:
         return leader
 
     def end_waits(self, partitions: Iterable[GroupId]) -> None:
-        """Let calls that wait for messages of these partitions return. To be called when their topic has got more
-        partitions: those who called ask all of them from then on."""
+        """End the receive calls that are waiting in these partitions. Call this when their topic has gained partitions,
+        so that the callers poll all of them from then on."""
         for partition in partitions:
             if (leader := self._leaders.get(partition)) is not None:
                 leader.end_waits()
 
     def expire(self) -> None:
-        """To be called regularly: drop leaders of partitions that are not led here any more, with the state and the
-        records that they keep, records that were not used lately, and calls that are too old to be repeated."""
+        """Drop the queue leaders of partitions that this node no longer leads, idle cached records, and calls that are
+        too old to be retried. Call this periodically."""
         self._cache.expire()
         for partition, leader in list(self._leaders.items()):
             replica = self._partitions.replicas.group(partition)

@@ -1,8 +1,8 @@
-"""Making the records of a partition known to one of its queue groups, ahead of the calls that take them.
+"""Enqueues a partition's records into one of its queue groups, ahead of the calls that receive them.
 
-Leaders read the attributes of records (key, priority, times) for the group, because the state machine never looks into
-a batch. One enqueue is in flight at a time, whoever asks for it: a second one would be refused, and a grant behind it
-would not find what it counts on.
+The leader reads the attributes of the records (key, priority, times) for the group, because the state machine never
+decodes a batch. Only one enqueue is in flight at a time: a second one would be rejected, and a grant behind it would
+not find the records that it expects.
 """
 
 from __future__ import annotations
@@ -21,51 +21,51 @@ if TYPE_CHECKING:
     from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 
 AHEAD = 4_096
-"""Ready records beyond those that are asked for."""
+"""Number of ready records to keep beyond those that calls request."""
 AHEAD_MAX = 1_048_576
-"""Idle records that a group knows where it has a reason to look further: lanes take turns, a priority lies ahead, or
-records are parked on time. A record takes some 20 bytes on every replica."""
+"""Maximum number of idle records that a group tracks when it has a reason to read further ahead: lanes take turns, a
+record with a priority lies ahead, or records must be parked on time. Each takes about 20 bytes on every replica."""
 STEP_AHEAD = 2_048
-"""Records of one enqueue that no call waits for."""
+"""Number of records in an enqueue that no call is waiting for."""
 WAITING_MAX = 1_048_576
-"""A group that has so many records waiting behind others of their key is given no further ones."""
+"""A group gets no further records while this number of them are waiting behind others with the same key."""
 
 
 def idle_count(state: QueueGroup) -> int:
-    """Records that are ready, waiting or delayed."""
+    """Return the number of records that are ready, waiting or delayed."""
     return state.ready + len(state.waiting) + len(state.delayed)
 
 
 def has_room(state: QueueGroup) -> bool:
-    """Whether the group may come to know records that no call asks for."""
+    """Return whether the group may enqueue records that no call has requested."""
     return idle_count(state) < AHEAD_MAX and len(state.waiting) < WAITING_MAX
 
 
 class Lookahead:
-    """Of one group, for one term."""
+    """Enqueues records for one queue group during one leader term."""
 
     def __init__(self, group: QueueGroupLeader) -> None:
         self.is_busy = False
-        """An enqueue is being read, or in flight."""
+        """Whether an enqueue is being read or is in flight."""
         self.arriving = 0
-        """Records of the enqueue in flight that grants behind it in the log can have."""
+        """Number of records in the enqueue in flight that are available to later grants in the log."""
         self._group = group
         self._next = 0
-        """Of the enqueue in flight."""
+        """The end offset of the enqueue in flight, or 0."""
         self._waiting: list[asyncio.Future[None]] = []
-        """For its end."""
+        """Futures that complete when the enqueue ends."""
 
     @property
     def is_reading(self) -> bool:
-        """An enqueue is about to be submitted."""
+        """Whether the records for an enqueue are still being read."""
         return self.is_busy and not self._next
 
     def covered(self, state: QueueGroup) -> int:
-        """An op that is submitted now finds the records before this offset known."""
+        """Return the offset below which an op submitted now will find the records enqueued."""
         return max(state.frontier, self._next)
 
     def for_calls(self, state: QueueGroup, wanted: int, urgent: int) -> None:
-        """Go on where calls for `wanted` messages would leave too few, or cannot be served without the records before
+        """Start an enqueue if calls for `wanted` messages would leave too few ready, or need the records before
         `urgent`."""
         missing = wanted + AHEAD - state.ready
         if missing > 0:
@@ -111,14 +111,14 @@ class Lookahead:
         return enqueue_op(group.queue, group.record.settings, first, batches)
 
     def end(self, error: RaftmqError | None) -> None:
-        """The enqueue is over, or the leadership."""
+        """Wake the waiters, because the enqueue or the leadership has ended."""
         self.is_busy, self.arriving, self._next = False, 0, 0
         waiting, self._waiting = self._waiting, []
         for ended in waiting:
             complete_future(ended, error and error.copy())
 
     async def step(self, below: int) -> None:
-        """One entry more towards a group that knows the records before `below`, which are visible, and unseen."""
+        """Commit one more entry towards enqueueing the records before `below`, which must be visible and unseen."""
         group, state = self._group, self._group.state
         if state is None:
             await group.leader.execute(group.configure_op())
@@ -129,7 +129,7 @@ class Lookahead:
         await ended
 
     async def through(self, offset: Offset, timeout_ms: int) -> None:
-        """Return when the group knows the record at `offset`, which is visible. Raises DeadlineExceeded."""
+        """Wait until the group has enqueued the visible record at `offset`. Raises DeadlineExceeded."""
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 while (state := self._group.state) is None or state.frontier <= offset:

@@ -1,10 +1,10 @@
-"""What leaders do for the queues of their partitions every second, whether a worker calls or not.
+"""The work that leaders do for their queue groups every second, whether or not a worker calls.
 
-groups      new, altered and deleted groups are made known to the partition: at once where the change, or the
-            beginning of the leadership, is noticed
-time        leases end and records become due although no worker asks for messages
-overflow    groups that are too deep lose records, if their settings say so
-holding     records that a trim would take from a queue are held beside the log first
+- Groups: new, altered and deleted groups are registered in the partition. This happens at once when the metadata
+  changes or a leadership begins.
+- Time: leases expire and records become due even if no worker requests messages.
+- Overflow: groups beyond their depth limit drop records, if their settings say so.
+- Holding: records that a queue still needs are copied out of the log (*held*) before a trim removes them.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ _log = structlog.get_logger(__name__)
 
 INTERVAL_S = 1.0
 ENQUEUE_STEP = 10_000
-"""Records that are made known to a group before it is decided again what it loses."""
+"""Number of records that are enqueued before it is decided again what a group drops."""
 HOLD_STEP = 64
-"""Records of one entry: each goes into the log once more, whole."""
+"""Number of records held by one entry. Each is written to the log again in full."""
 STEP_TIMEOUT_MS = 10_000
 HELD_BYTES_MAX = 64 * 1024 * 1024
-"""Of one partition. Held records are in memory, on each of its replicas."""
+"""The limit per partition. Held records stay in memory on every replica."""
 
 
 @frozen
@@ -57,8 +57,12 @@ class TopicGroups:
 
 
 class QueueMaintenance:
-    """``groups_of`` a partition: None where this node cannot tell. ``with_groups``: all partitions that have queue
-    groups, led here or not. `held_bytes_max`: of the records that are held beside the log of one partition."""
+    """The background task for the queue groups of the partitions that this node leads.
+
+    ``groups_of`` returns the groups of a partition, or None if this node cannot tell. ``with_groups`` returns all
+    partitions that have queue groups, whoever leads them. `held_bytes_max` limits the records that one partition holds
+    outside its log.
+    """
 
     def __init__(
         self,
@@ -76,37 +80,37 @@ class QueueMaintenance:
         self._ticking: set[GroupId] = set()
         """Partitions with a tick in flight."""
         self._too_many_waiting: set[tuple[GroupId, int]] = set()
-        """Groups of which this was logged."""
+        """Groups for which the warning about too many waiting records was logged."""
         self._dropping: dict[tuple[GroupId, QueueId], Term] = {}
         self._holding: dict[GroupId, asyncio.Task[None]] = {}
         self._full: dict[GroupId, tuple[int, Offset | None]] = {}
-        """How many bytes were held when another record did not fit, and which."""
+        """The held bytes when a record last did not fit, and the offset of that record."""
         self._unreadable: dict[GroupId, Offset] = {}
         """The record that could not be read when it was to be held."""
         replicas.maintenance.hold_before_trim(self.hold)
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Run every second until cancelled."""
         while True:
             await next_turn(INTERVAL_S)
             self._queues.expire()
             self.run_once()
 
     def run_once(self) -> None:
-        """Only for partitions that have queues or should have some: others cost nothing."""
+        """Maintain the partitions that have or should have queue groups. Other partitions cost nothing."""
         replicas = self._replicas
         for partition in sorted(replicas.led.keys() & {*replicas.maintenance.queued, *self._with_groups()}):
             self._look_at(partition)
 
     def follow(self, before: MetadataImage, image: MetadataImage) -> None:
-        """The metadata has changed: new and altered groups do not wait for the next run."""
+        """Apply new and altered groups at once after a metadata change."""
         changed = {group.topic_id for _, group in differences(before.queue_groups, image.queue_groups) if group}
         for topic in map(image.topic_by_id, sorted(changed)):
             for partition in () if topic is None else topic.partitions:
                 self._look_at(partition.group)
 
     def leadership_began(self, replica: Replica) -> None:
-        """Nor do the groups of a partition that is led here from now on."""
+        """Maintain a partition's groups as soon as this node starts serving as its leader."""
 
         def serves(_is_leader: bool) -> None:
             asyncio.get_running_loop().call_soon(self._look_at, replica.id)  # not inside the pump
@@ -152,7 +156,7 @@ class QueueMaintenance:
     # -- time --------------------------------------------------------------------------------------------------------
 
     def _tick(self, partition: GroupId, leader: QueueLeader) -> None:
-        """Propose an entry that lets time pass, if leases have run out or records are due or too late."""
+        """Propose a tick entry if leases have expired, or records are due or expired."""
         replica, stamp = self._replicas.led.get(partition), leader.stamp()
         if replica is None or partition in self._ticking or not leader.machine.queues.due().is_over(Now(*stamp)):
             return
@@ -164,13 +168,13 @@ class QueueMaintenance:
         try:
             replica.propose_command(tick_draft(stamp), applied)
         except RaftError:
-            return  # the next run will do
+            return  # retry in the next run
         self._ticking.add(partition)
         self._replicas.touch(partition)
 
     def _tick_again(self, partition: GroupId, leader: QueueLeader) -> None:
-        """An entry handles a limited number of what was due when it was proposed; the next one follows at once if that
-        was not all. What has become due since waits for the next run."""
+        """Propose another tick at once if the last one, which handles a limited number of timers, left some over.
+        Timers that have become due since wait for the next run."""
         machine = leader.machine
         if machine.queues.due().is_over(Now(machine.log_tick, machine.wall_ms)):
             self._tick(partition, leader)
@@ -190,10 +194,10 @@ class QueueMaintenance:
                     leader.spawn(self._drop(partition, record, extents, leader))
 
     async def _drop(self, partition: GroupId, record: QueueGroupRecord, extents: Extents, leader: QueueLeader) -> None:
-        """Drop what is too much now; records that arrive meanwhile are left to the next run.
+        """Drop the records that exceed the limit now. Records that arrive meanwhile are left to the next run.
 
-        Only records that the group knows can be dropped, and scheduled ones never are. To drop by priority, or to take
-        a sample, the group has to know all of its records first; otherwise only those that are too many, or too old.
+        Only enqueued records can be dropped, and scheduled ones never are. To drop by priority or to sample, the group
+        must first enqueue all of its records; otherwise only those that are over the limit or too old.
         """
         end, queue = leader.next_offset, QueueId(record.id)
         try:
@@ -212,15 +216,15 @@ class QueueMaintenance:
                     partition, room.limit.overflow, room.name, answer.records
                 )
         except RaftmqError:
-            return  # the next run will do
+            return  # retry in the next run
         finally:
             self._dropping.pop((partition, queue), None)
 
     # -- holding -----------------------------------------------------------------------------------------------------
 
     def hold(self, partition: GroupId, below: Offset) -> bool:
-        """Begin to hold what queues need below an offset. False: there is no room for it, or it cannot be read: it
-        stays in the log, with everything behind it."""
+        """Start copying the records below an offset that queue groups still need. Return False if one does not fit or
+        cannot be read. It then stays in the log, with all later records."""
         machine = self._replicas.led[partition].machine
         assert isinstance(machine, PartitionMachine)
         size, offset = self._full.pop(partition, (machine.queues.held.bytes + 1, None))
@@ -249,7 +253,7 @@ class QueueMaintenance:
             return  # the trim will be tried again
 
     async def _enqueue_all(self, partition: GroupId, leader: QueueLeader, below: Offset) -> None:
-        """Make all records before an offset known to the groups: scheduled ones have to be held, too."""
+        """Enqueue all records before an offset in every group, because scheduled records have to be held too."""
         topic, below = self._groups_of(partition), min(below, leader.next_offset)
         for record in () if topic is None else topic.groups:
             group = leader.group(record)
@@ -257,8 +261,8 @@ class QueueMaintenance:
                 await group.lookahead.through(Offset(below - 1), STEP_TIMEOUT_MS)
 
     async def _hold_ops(self, partition: GroupId, leader: QueueLeader, pinned: Sequence[Offset]) -> list[Hold]:
-        """What holds these records, up to the first that does not fit or cannot be read: the log is trimmed no
-        further."""
+        """Return the ops that hold these records, up to the first that does not fit or cannot be read. The log is not
+        trimmed past that record."""
         ops: list[Hold] = []
         size = leader.machine.queues.held.bytes
         for offset in pinned:

@@ -1,4 +1,4 @@
-"""Looking at the records of a queue group without leasing them, and delivering parked ones again."""
+"""Inspects the records of a queue group without leasing them, and redrives or drops parked records."""
 
 from __future__ import annotations
 
@@ -24,20 +24,20 @@ if TYPE_CHECKING:
     from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 
 PEEK_BYTES = 1024 * 1024
-"""Of the records of one answer, softly."""
+"""Soft limit on the size of the records in one response."""
 ENQUEUE_TIMEOUT_MS = 5_000
 REDRIVE_STEP = 1_000
-"""Records of one entry."""
+"""Maximum number of records redriven by one entry."""
 SCAN_STEP = 2_000
-"""Parked records that are looked at before the event loop goes on: there may be a million."""
+"""Number of parked records that are scanned before yielding to the event loop. There may be a million."""
 RESERVED, RESERVED_MAX_S = 0.1, 2.0
-"""The last part of a redrive's time, in which no further entry is begun: one that is not committed in time would give
-the whole call an unknown outcome."""
+"""The last part of a redrive's timeout, in which no new entry is proposed. An entry that is not committed in time would
+give the whole call an unknown outcome."""
 
 
 @dataclass(slots=True)
 class Peeked:
-    """A record, and what is known of it."""
+    """A record with its delivery state in a queue group."""
 
     offset: int
     attempts: int
@@ -45,41 +45,41 @@ class Peeked:
     redrives: int
     worker: str = ""
     remaining_ms: int | None = None
-    """How long it stays in this state; None: time alone changes nothing."""
+    """How long the record stays in this state, or None if no timer changes it."""
     reason: str = ""
     error: str = ""
     parked_ms: int = 0
-    """Wall stamp; 0: it is not parked."""
+    """The wall stamp at which it was parked, or 0 if it is not parked."""
     parked_tick: int = 0
-    """Log tick, which unlike the wall stamp always advances while there is a leader."""
+    """The log tick at which it was parked. Unlike the wall stamp, it always advances while there is a leader."""
     record: types_pb2.Record | None = None
-    """None: it cannot be read. Never an empty record instead, which might be taken for what was sent."""
+    """The record, or None if it cannot be read. An empty record could be mistaken for what was sent."""
     append_time_ms: int = 0
     is_waiting: bool = False
-    """Ready, but for an earlier record of its key."""
+    """Whether it is ready except for an earlier record with the same key."""
     is_routed: bool = False
-    """Parked, and copied to the group's dead-letter topic."""
+    """Whether it is parked and has been copied to the group's dead-letter topic."""
 
 
 @frozen
 class PeekRequest:
-    """Records in one state, by offset."""
+    """A request to list the records in one state, in offset order."""
 
     state: RecordState
     """READY includes waiting records."""
     offset: int
-    """The first one that is wanted."""
+    """The offset to start from."""
     messages: int
-    """At most."""
+    """Maximum number of records to return."""
     unrouted: bool = False
     """Only parked records that are not in the dead-letter topic yet."""
     without: OffsetSet | None = None
-    """Of those, none of these."""
+    """With `unrouted`, offsets to leave out."""
 
 
 @frozen
 class ParkedFilter:
-    """Every condition must hold; an empty one, or None, holds for every parked record."""
+    """Selects parked records. Every condition must hold; an empty or None condition matches all records."""
 
     offsets: frozenset[int] = frozenset()
     reason: str = ""
@@ -88,7 +88,7 @@ class ParkedFilter:
     before_ms: int | None = None
 
     def matches(self, group: QueueGroup, offset: int) -> bool:
-        """Whether the record at `offset` is parked, and chosen."""
+        """Return whether the record at `offset` is parked and matches the filter."""
         if self.offsets and offset not in self.offsets:
             return False
         record = group.parked.get(offset)
@@ -103,21 +103,21 @@ class ParkedFilter:
 
 @frozen
 class RedriveRequest:
-    """Parked records that are to be delivered again."""
+    """A request to deliver parked records again."""
 
     filter: ParkedFilter
     messages: int
-    """At most."""
+    """Maximum number of records to redrive."""
     timeout_ms: int
     per_s: int = 0
-    """0: without pauses."""
+    """Maximum number of records per second, or 0 for no limit."""
     dry_run: bool = False
-    """Only count."""
+    """Whether to only count the matching records."""
 
 
 @frozen
 class RedriveCount:
-    """What became of parked records."""
+    """The result of a redrive."""
 
     matched: int
     redriven: int
@@ -129,18 +129,18 @@ class RedriveCount:
 
 
 async def counted(group: QueueGroupLeader, timeout_ms: int) -> GroupDepth:
-    """``QueueGroupLeader.depth`` for people: it covers all that was acknowledged before the call, and all that was due.
-    Raises NotLeader, DeadlineExceeded."""
+    """Return ``QueueGroupLeader.depth`` after applying all earlier acknowledgements and all timers that are due. Raises
+    NotLeader or DeadlineExceeded."""
     await group.leader.partitions.barrier(group.leader.partition, timeout_ms)
     await group.sweeper.catch_up()
     return group.depth()
 
 
 async def peek(group: QueueGroupLeader, request: PeekRequest) -> tuple[list[Peeked], Offset | None]:
-    """Records in one state, and the offset to go on from; None: there are no more.
+    """Return records in one state and the offset to continue from, which is None if there are no more.
 
-    A group comes to know records when a worker receives. If it may have further ones in this state that it does not
-    know, some are made known to it, and the caller may have to go on though it got none.
+    A group enqueues records when a worker receives. If unseen records may be in this state, some are enqueued first,
+    and the caller may have to continue even though it got none.
     """
     leader, state = group.leader, group.state
     end, most = leader.next_offset, request.messages
@@ -162,7 +162,7 @@ async def peek(group: QueueGroupLeader, request: PeekRequest) -> tuple[list[Peek
 
 
 def routed(group: QueueGroupLeader, most: int) -> list[Peeked]:
-    """Up to `most` parked records that are in the dead-letter topic as well; without their content."""
+    """Return up to `most` parked records that are also in the dead-letter topic, without their content."""
     state = group.state
     if state is None:
         return []
@@ -170,7 +170,7 @@ def routed(group: QueueGroupLeader, most: int) -> list[Peeked]:
 
 
 async def _with_records(group: QueueGroupLeader, peeked: list[Peeked]) -> list[Peeked]:
-    """`peeked` with the records themselves, where they can be read: the first, and as many as fit into PEEK_BYTES."""
+    """Add the readable record contents to `peeked`, keeping the first record and as many more as fit in PEEK_BYTES."""
     size, records = 0, group.leader.records
     batch: DecodedBatch | RaftmqError | None = None
     for position, message in enumerate(peeked):
@@ -195,7 +195,7 @@ def offsets_in(group: QueueGroup, state: RecordState, first: int, most: int) -> 
 
 
 def describe(group: QueueGroup, state: RecordState, offsets: Sequence[int], now: tuple[int, int]) -> list[Peeked]:
-    """What the group knows of records in a state."""
+    """Return the delivery state of the records at `offsets`, which are in `state`."""
     leased: dict[int, Lease] = {}
     if state is RecordState.LEASED:
         leased = {offset: lease for _, lease in group.leases for offset in lease.open_offsets()}
@@ -253,8 +253,8 @@ async def redrive(group: QueueGroupLeader, request: RedriveRequest) -> RedriveCo
 
 
 async def _choose(group: QueueGroupLeader, wanted: ParkedFilter, most: int) -> tuple[list[int], int, int]:
-    """The first `most` offsets that can be redriven, how many match, and how many of those have been redriven too
-    often. These are never chosen: they stay in front, and each repeated call would choose them again."""
+    """Return the first `most` offsets to redrive, the number of matches, and how many of those have been redriven too
+    often. The latter are never chosen: they stay at the front, and every repeated call would choose them again."""
     chosen: list[int] = []
     matched = looping = 0
     async for state, found in _parked(group, wanted):
@@ -269,7 +269,7 @@ async def _choose(group: QueueGroupLeader, wanted: ParkedFilter, most: int) -> t
 
 
 async def _parked(group: QueueGroupLeader, wanted: ParkedFilter) -> AsyncIterator[tuple[QueueGroup, list[int]]]:
-    """The parked records that are `wanted`, some at a time, each time with the group's state of that moment."""
+    """Yield the matching parked records in chunks, each with the group's current state."""
     first = 0
     while (state := group.state) is not None:
         scanned = offsets_in(state, RecordState.PARKED, first, SCAN_STEP)
@@ -286,10 +286,10 @@ async def _parked(group: QueueGroupLeader, wanted: ParkedFilter) -> AsyncIterato
 async def drop_parked(
     group: QueueGroupLeader, wanted: ParkedFilter, most: int, timeout_ms: int, *, names_parkings: bool
 ) -> tuple[int, int]:
-    """Remove up to `most` parked records from the group. (matched, removed).
+    """Remove up to `most` parked records from the group, and return the numbers matched and removed.
 
-    `names_parkings`: the cluster's version allows commands that say which parking of a record they mean: without it, a
-    record that is redriven and parked again at this moment goes as well.
+    `names_parkings` says whether the cluster version allows a command to identify when a record was parked. Without it,
+    a record that is concurrently redriven and parked again is removed as well.
     """
     loop = asyncio.get_running_loop()
     ends, matched, removed = loop.time() + timeout_ms / 1000, 0, 0

@@ -1,6 +1,6 @@
-"""Calls for messages that wait for a lease, and those that a client may repeat because it did not get the answer.
+"""Receive calls that are waiting for a lease, and calls that a client may retry because the response was lost.
 
-Only the calls and their leases are kept, not the messages; all of it ends with the leadership.
+Only the calls and their leases are kept, not the messages. All of this state ends with the leadership.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from raftmq.core.partition.queues.group import QueueGroup
 from raftmq.node.replica.queues.requests import ReceiveRequest
 
 REMEMBERED_MAX = 1_024
-"""Newest calls of a partition that can be repeated."""
+"""Number of the most recent calls per partition that can be retried."""
 REMEMBERED_S = 120.0
-"""How long a call can be repeated, from the last time that it was; longer than any call takes."""
+"""How long after its last attempt a call can be retried. This is longer than any call takes."""
 NOTHING = Granted(LeaseId(0), 0, (), {})
 
 
@@ -33,17 +33,17 @@ class PendingReceive:
     horizon: int
     """The end of what was visible in the partition when it arrived."""
     wall_ms: int
-    """When that was, by the partition's wall stamp ..."""
+    """Its arrival time as the partition's wall stamp."""
     arrived: float
-    """... and by the loop's clock."""
+    """Its arrival time on the event loop's clock."""
     is_due: bool = False
-    """Its time to wait is over: it gets what is in flight for it, or nothing."""
+    """Whether its wait has ended. It then gets the messages of a grant in flight, or none."""
     is_abandoned: bool = False
-    """The caller has gone: a lease that it still gets is released."""
+    """Whether the caller has gone. A lease that is still granted to it is released."""
 
     @property
     def is_over(self) -> bool:
-        """It has failed, or its lease has run out."""
+        """Whether the call has failed or its lease has expired."""
         if not self.answer.done():
             return False
         if self.answer.exception() is not None:
@@ -54,19 +54,20 @@ class PendingReceive:
 
 
 def still_leased(state: QueueGroup | None, granted: Granted, secret: bytes, log_tick: int) -> Granted:
-    """`granted`, for a call that is repeated: without the records that have left its lease since. They may be done, or
-    another worker's."""
+    """Return `granted` for a retry, without the records that have left the lease since. They may be settled, or leased
+    to another worker."""
     lease = None if state is None else state.leases.named(granted.lease, secret, log_tick)
     held = set(lease.open_offsets() if lease else ())
     return replace(granted, offsets=[offset for offset in granted.offsets if offset in held])
 
 
 class ReceiveRetries:
-    """Calls of one partition in one term, by queue group and attempt id."""
+    """Remembers the receive calls of one partition and term by queue group and attempt id, so that retries are
+    idempotent."""
 
     def __init__(self) -> None:
         self._calls: OrderedDict[tuple[QueueId, str], tuple[PendingReceive, float]] = OrderedDict()
-        """With the time of the last attempt, which is their order."""
+        """Each call with the time of its last attempt, oldest first."""
 
     def __len__(self) -> int:
         return len(self._calls)
@@ -78,9 +79,11 @@ class ReceiveRetries:
             self._calls.popitem(last=False)
 
     def repeat(self, queue: QueueId, attempt_id: str) -> PendingReceive | None:
-        """The call of that id, which answers the new caller from now on. If it was answered before, the answer is the
-        same (or empty, where the messages were released since); else the previous caller gets an empty one. None: no
-        such call is known, or it is over."""
+        """Hand the call with this id over to a retry, and return it. Return None if it is unknown or over.
+
+        If the call has completed, the retry gets the same result, or an empty one if the messages were released since.
+        Otherwise the previous caller gets an empty result.
+        """
         pending, _ = self._calls.pop((queue, attempt_id), (None, 0.0))
         if pending is None or pending.is_over:
             return None
@@ -96,13 +99,13 @@ class ReceiveRetries:
         return pending
 
     def forget(self, queue: QueueId, attempt_id: str, pending: PendingReceive) -> None:
-        """The call has failed: a repetition is a new call."""
+        """Forget a failed call, so that a retry counts as a new call."""
         known, _ = self._calls.get((queue, attempt_id), (None, 0.0))
         if known is pending:
             del self._calls[queue, attempt_id]
 
     def forget_spent(self, queue: QueueId, attempt_id: str, state: QueueGroup | None, log_tick: int) -> None:
-        """If the call of that id has ended, and its repetition would get nothing, the next one is a new call."""
+        """Forget the call with this id if it has ended and a retry would get nothing."""
         known, _ = self._calls.get((queue, attempt_id), (None, 0.0))
         if known is None or known.is_over:
             return

@@ -1,10 +1,10 @@
-"""The queues of one partition, for one term of leading it: requests of a moment become one entry of the log.
+"""Batches concurrent queue requests into log entries, for one partition during one leader term.
 
-    callers ──ops──> pending ──one entry──> log ──applied──> an answer for each op
+    callers ──ops──> pending ──one entry──> log ──applied──> a result for each op
 
 At most ``IN_FLIGHT_MAX`` entries are in flight; meanwhile ops collect for the next one. So a busy partition writes few
-large entries, and an idle one answers at once. A batch that settles messages is appended while none is in flight
-(``when_idle``): what is applied then is what its entry will find.
+large entries, and an idle one responds at once. A batch that settles messages is appended while none is in flight
+(``when_idle``): the applied state at that moment is the state that its entry will find.
 """
 
 from __future__ import annotations
@@ -51,25 +51,27 @@ _log = structlog.get_logger(__name__)
 
 IN_FLIGHT_MAX = 2
 OPS_MAX = 4_096
-"""Of one entry."""
+"""Maximum number of ops in one entry."""
 ENTRY_BYTES = 1024 * 1024
-"""An op that would make an entry larger begins another one. An entry of a single op may be larger by far ..."""
+"""An op that would take an entry beyond this size starts a new entry. An entry with a single op may be far larger."""
 OP_BYTES_MAX = MESSAGE_BYTES_MAX // 2
-"""... up to what fits into a message between nodes."""
+"""The hard limit on an entry, which must fit in a message between nodes."""
 
 Done = Callable[[QueueAnswer | RaftmqError], None]
-"""Called once, with what became of an op."""
+"""Called once with the result of an op."""
 
 
 class Submitted(NamedTuple):
+    """An op that is waiting to be proposed, with its callback."""
+
     op: QueueOp
     done: Done
     enlistment: Enlistment | None = None
-    """Of a Reserve."""
+    """Set for a Reserve op."""
 
 
 IdleCallback = Callable[[RaftmqError | None], None]
-"""Called once: with None while no entry is in flight, or with the error that says why that will not be."""
+"""Called once: with None while no entry is in flight, or with the error that prevents that."""
 OnParked = Callable[[GroupId, QueueId], None]
 """Called with a partition and a group that has dead letters to be sent there."""
 
@@ -80,7 +82,8 @@ def log_tick_now(replica: Replica, machine: PartitionMachine, clock: Clock) -> i
 
 
 class QueueLeader:
-    """See the module docstring. ``entropy`` returns so many random bytes."""
+    """The leader of all queue groups in one partition for one term. ``entropy`` returns the given number of random
+    bytes."""
 
     def __init__(
         self,
@@ -118,13 +121,13 @@ class QueueLeader:
         self._tasks: dict[asyncio.Task[None], None] = {}
 
     def leads(self, replica: Replica) -> bool:
-        """Whether this object is for the present term of `replica`, and for the state that it has now."""
+        """Return whether this object belongs to the current term and state machine of `replica`."""
         return not self.is_closed and self.term == replica.node.term and self.machine is replica.machine
 
     # -- groups ------------------------------------------------------------------------------------------------------
 
     def group(self, record: QueueGroupRecord) -> QueueGroupLeader:
-        """The leader of a queue group, which takes over the settings of `record` if they are newer than its own."""
+        """Return the leader of a queue group, updated with the settings of `record` if they are newer."""
         queue = QueueId(record.id)
         group = self._groups.get(queue)
         if group is None:
@@ -134,7 +137,7 @@ class QueueLeader:
         return group
 
     def remove_group(self, queue: QueueId) -> None:
-        """The group was deleted."""
+        """Remove a deleted group from the partition."""
         group = self._groups.pop(queue, None)
         if group is not None:
             group.close(UnknownQueueGroup("the group was deleted", field="group"))
@@ -143,7 +146,7 @@ class QueueLeader:
     # -- ops ---------------------------------------------------------------------------------------------------------
 
     def submit(self, op: QueueOp, done: Done, enlistment: Enlistment | None = None) -> None:
-        """Put `op` into the next entry. `enlistment`: what a Reserve needs, unless its transaction is open here."""
+        """Add `op` to the next entry. A Reserve needs `enlistment` unless its transaction is open in this partition."""
         if self.is_closed:
             done(_leadership_over())
             return
@@ -151,7 +154,7 @@ class QueueLeader:
         self.wake()
 
     async def execute(self, op: QueueOp, enlistment: Enlistment | None = None) -> QueueAnswer:
-        """The answer to `op`. Raises NotLeader (nothing was done), LeadershipLost, Overloaded."""
+        """Submit `op` and return its result. Raises NotLeader (nothing was done), LeadershipLost or Overloaded."""
         answer: asyncio.Future[QueueAnswer] = self._loop.create_future()
         self.submit(op, partial(complete_future, answer), enlistment)
         return await answer
@@ -159,7 +162,7 @@ class QueueLeader:
     async def execute_all(
         self, ops: Sequence[QueueOp], timeout_ms: int, enlistment: Enlistment | None = None
     ) -> list[QueueAnswer]:
-        """The answers to `ops`; or one error, whose outcome holds for all of them."""
+        """Return the results of `ops`, or raise one error whose outcome holds for all of them."""
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 if len(ops) == 1:
@@ -173,19 +176,19 @@ class QueueLeader:
         return [answer for answer in answers if not isinstance(answer, BaseException)]
 
     async def pass_time(self, timeout_ms: int) -> None:
-        """Return when an entry of this moment is applied. Raises as ``execute_all``."""
+        """Propose a tick entry and wait until it is applied. Raises the same errors as ``execute_all``."""
         await self.partitions.command(self.partition, tick_draft(self.stamp()), timeout_ms)
         self.wake()
 
     # -- exclusive appends -------------------------------------------------------------------------------------------
 
     async def append_when_idle(self, append: Callable[[], None], deadline: Tick) -> None:
-        """Call ``append`` while no entry is in flight. Raises what it raises; or DeadlineExceeded, NotLeader, and
-        ``append`` was not called."""
+        """Call ``append`` while no entry is in flight, and propagate its errors. Raises DeadlineExceeded or NotLeader
+        if ``append`` was never called."""
         appended: asyncio.Future[None] = self._loop.create_future()
 
         def on_idle(error: RaftmqError | None) -> None:
-            if appended.done():  # the time is over, or the caller has gone
+            if appended.done():  # the deadline has passed, or the caller has gone
                 return
             if error is not None:
                 appended.set_exception(error)
@@ -220,7 +223,7 @@ class QueueLeader:
     # -- passes ------------------------------------------------------------------------------------------------------
 
     def wake(self) -> None:
-        """Something has changed: propose what can be proposed, in the next pass of the event loop."""
+        """Schedule a pass that proposes whatever is possible, in the next iteration of the event loop."""
         if not self._is_woken and not self.is_closed:
             self._is_woken = True
             self._loop.call_soon(self._pass)
@@ -232,7 +235,7 @@ class QueueLeader:
         task.add_done_callback(lambda done: self._tasks.pop(done, None))
 
     def stamp(self) -> tuple[int, int]:
-        """(log tick, wall stamp) of now."""
+        """Return the current log tick and wall stamp."""
         return self._replica.stamp(self.clock.tick(), self.clock.wall_ms())
 
     def _pass(self) -> None:
@@ -255,7 +258,7 @@ class QueueLeader:
             self._wait()
 
     def _take(self) -> list[Submitted]:
-        """The first of the pending ops, as many as belong into one entry."""
+        """Remove and return as many pending ops as fit in one entry."""
         count = size = 0
         for submitted in self._pending[:OPS_MAX]:
             size += bytes_at_most(submitted.op)
@@ -292,7 +295,7 @@ class QueueLeader:
         self.partitions.replicas.touch(self.partition)
 
     def _joins(self, op: Reserve, submitted: Submitted, log_tick: int) -> bool:
-        """Whether messages may be acknowledged in their transaction; else that is answered."""
+        """Return whether messages may be acknowledged in their transaction. If not, fail the op."""
         try:
             self._partition_leader().expect_transaction(op, submitted.enlistment, log_tick)
         except RaftmqError as error:
@@ -319,7 +322,7 @@ class QueueLeader:
     # -- waiting -----------------------------------------------------------------------------------------------------
 
     def _wait(self) -> None:
-        """Wake again for new records, or when time brings something. The end of the leadership is noticed so, too."""
+        """Arrange to wake up for new records or the next timer. The end of the leadership is noticed the same way."""
         if self._watch is None:
             self._watch = self._barriers.watch(self._replica, self.next_offset, self._on_records)
         if self._timer is not None:
@@ -338,7 +341,7 @@ class QueueLeader:
             self.close()
 
     def close(self) -> None:
-        """This node does not lead the partition any more, or in another term."""
+        """Fail all pending work, because this node's leadership in this term has ended."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -368,8 +371,8 @@ class QueueLeader:
 
     @property
     def next_offset(self) -> Offset:
-        """Groups come to know the records before it: of what is behind an open transaction nobody knows yet whether
-        there is a message."""
+        """The offset up to which groups may enqueue records. Behind an open transaction, it is not known yet which
+        records are messages."""
         return self.machine.last_stable_offset
 
     async def _read(self, offset: Offset, max_bytes: int) -> list[BatchRow]:
@@ -389,9 +392,9 @@ def _fail(callbacks: list[Done], error: RaftmqError) -> None:
 
 
 def _error_of_all(errors: Sequence[BaseException], *, is_partial: bool) -> BaseException:
-    """The error of a call whose ops did not share an entry: NOT_APPLIED only if that holds for all of them.
+    """Return the error for a call whose ops did not share an entry. It is NOT_APPLIED only if that holds for all ops.
 
-    `errors`: of the ops that failed, at least one. `is_partial`: others were done.
+    `errors` are the errors of the failed ops, at least one. `is_partial` means that other ops succeeded.
     """
     for error in errors:
         if not isinstance(error, RaftmqError) or error.outcome is not Outcome.NOT_APPLIED:

@@ -1,4 +1,4 @@
-"""The records of a partition for its queue groups: decoded once for all workers, and enqueued with their attributes."""
+"""Reads and caches a partition's records for its queue groups, so that each batch is decoded once for all workers."""
 
 from __future__ import annotations
 
@@ -20,38 +20,38 @@ from raftmq.settings import QueueSettings
 from raftmq.v1 import types_pb2
 
 CACHE_BYTES = 64 * 1024 * 1024
-"""Of decoded batches of all partitions, by default."""
+"""Default size limit for the decoded batches of all partitions."""
 RECORD_BYTES = 256
 """Roughly the memory that a decoded record takes beside its content."""
 IDLE_S = 30.0
-"""A batch that was not used for so long is dropped."""
+"""A batch that has been unused for this long is evicted."""
 READ_BYTES = 1024 * 1024
-"""Read at once for a group that reads record after record ..."""
+"""How much is read at once for a group that reads sequentially."""
 NEAR_BYTES = READ_BYTES // 16
-"""... or leaves out no more bytes than these in between."""
+"""A read counts as sequential if it skips no more than this."""
 BATCHES_BYTES = 16 * 1024 * 1024
-"""Of batches that are in memory together for one caller; the last one may exceed it."""
+"""Size of the batches that one caller holds in memory at once. The last batch may exceed it."""
 ENQUEUE_MAX = 16_384
-"""Records of one enqueue, which every replica applies in one step; a batch may hold a million."""
+"""Maximum number of records in one enqueue, which every replica applies in one step. A batch may hold a million."""
 
 Read = Callable[[Offset, int], Awaitable[list[BatchRow]]]
-"""Batches from an offset on, softly so many bytes. Raises RaftmqError."""
+"""Reads batches from an offset on, up to a soft limit in bytes. Raises RaftmqError."""
 
 
 @frozen
 class DecodedBatch:
-    """Never empty. Records follow each other without a gap."""
+    """The decoded records of one batch. It is never empty, and its offsets have no gaps."""
 
     base_offset: Offset
     records: list[types_pb2.Record]
     wall_ms: int
     size: int
-    """Before it was decoded."""
+    """Size in bytes before decoding."""
     is_readable: bool = True
-    """False: its content is not what its header says, and its records here are empty ones. Batches are not decompressed
-    when they are appended, so a broken one may be in the log; it must not stop the queue."""
+    """False if the content does not match the header; `records` are then empty placeholders. Batches are not
+    decompressed on append, so the log may contain a corrupt one, and it must not block the queue."""
     is_hidden: bool = False
-    """There are no messages in it: it is the end of a transaction, or was aborted. Its records here are empty ones."""
+    """Whether the batch is a transaction marker or was aborted. `records` are then empty placeholders."""
 
     @property
     def next_offset(self) -> Offset:
@@ -59,22 +59,22 @@ class DecodedBatch:
 
     @property
     def memory(self) -> int:
-        """Roughly, in bytes."""
+        """Approximate memory use in bytes."""
         return self.size + RECORD_BYTES * len(self.records)
 
 
 class RecordCache:
-    """Decides which decoded batches stay in memory, over all partitions that are led here: those that were used last,
-    up to `size_max` bytes. A single one may be larger."""
+    """An LRU cache of decoded batches for all partitions that this node leads, limited to `size_max` bytes. A single
+    batch may be larger."""
 
     def __init__(self, size_max: int = CACHE_BYTES) -> None:
         self.size_max = size_max
         self.size = 0
         self._used: OrderedDict[tuple[Records, Offset], tuple[int, float]] = OrderedDict()
-        """Size and time of the last use, by the loop's clock; the last one used is the last item."""
+        """The size of each batch and the loop time of its last use, least recently used first."""
 
     def use(self, records: Records, batch: DecodedBatch) -> None:
-        """A batch was read or used again. Others may be dropped for it."""
+        """Mark a batch as recently used, and evict others if necessary."""
         key = (records, batch.base_offset)
         size, _ = self._used.pop(key, (0, 0.0))
         self._used[key] = batch.memory, asyncio.get_running_loop().time()
@@ -83,7 +83,7 @@ class RecordCache:
             self._drop_oldest()
 
     def expire(self) -> None:
-        """To be called regularly: drop batches that were not used for IDLE_S."""
+        """Evict the batches that have been unused for IDLE_S. Call this periodically."""
         long_ago = asyncio.get_running_loop().time() - IDLE_S
         while self._used and next(iter(self._used.values()))[1] < long_ago:
             self._drop_oldest()
@@ -95,22 +95,22 @@ class RecordCache:
 
 
 class Records:
-    """Of one partition: in its log, or held beside it."""
+    """The decoded records of one partition, from its log or from the records held outside the log."""
 
     def __init__(self, read: Read, held: Callable[[], Mapping[int, bytes]], cache: RecordCache) -> None:
         self._read = read
         self._held = held
         self._cache = cache
         self._batches: dict[Offset, DecodedBatch] = {}
-        """By base offset."""
+        """The cached batches by base offset."""
         self._bases: list[Offset] = []
         self._bytes = self._count = 0
         self.mean_bytes = 1
         """Mean size of the records in memory; at least 1."""
 
     async def at(self, offset: Offset) -> DecodedBatch | None:
-        """The batch that contains `offset`; None if it is not visible yet. Raises RaftmqError, OffsetOutOfRange if it
-        is trimmed."""
+        """Return the batch that contains `offset`, or None if it is not visible yet. Raises OffsetOutOfRange if it was
+        trimmed, or another RaftmqError."""
         found = self.known(offset)
         if found is not None:
             return found
@@ -138,13 +138,14 @@ class Records:
 
     def _is_sequential(self, offset: Offset) -> bool:
         """Whether a batch in memory ends at `offset`, or a little before: then the following ones will be read, too.
-        Reads for turns, dead letters and retries are scattered: to decode a MiB for each would keep the node busy."""
+        Reads for fair lanes, dead letters and retries are scattered, and decoding a MiB for each would keep the node
+        busy."""
         at = bisect_right(self._bases, offset) - 1
         return at >= 0 and (offset - self._batches[self._bases[at]].next_offset) * self.mean_bytes <= NEAR_BYTES
 
     async def attempt(self, offset: Offset) -> DecodedBatch | RaftmqError:
-        """As ``at``, but returns an error that concerns this record alone. Raises NotLeader and NotReady: then no other
-        record can be read either."""
+        """Like ``at``, but return an error that affects only this record instead of raising it. NotLeader and NotReady
+        are still raised, because then no other record can be read either."""
         try:
             batch = await self.at(offset)
         except (NotLeader, NotReady):
@@ -156,8 +157,8 @@ class Records:
         return batch
 
     async def batches(self, first: Offset, end: Offset) -> list[DecodedBatch]:
-        """The batches with the records [first, end), as far as they fit into memory; at least one. Raises RaftmqError,
-        NotReady where `first` is not visible."""
+        """Return the batches with the records in [first, end), as many as fit in memory and at least one. Raises
+        NotReady if `first` is not visible, or another RaftmqError."""
         found: list[DecodedBatch] = []
         offset, size = first, 0
         while offset < end and size < BATCHES_BYTES:
@@ -204,7 +205,7 @@ class Records:
 
 
 def without_messages(row: BatchRow) -> BatchRow:
-    """A batch that was aborted, as the end of a transaction is: with nothing in it for a queue."""
+    """Return an aborted batch in the form of a transaction marker, so that it has no messages for a queue."""
     header = types_pb2.BatchHeader.FromString(row.header)
     header.flags |= FLAG_CONTROL
     return replace(row, header=header.SerializeToString(), payload=b"")
@@ -226,7 +227,7 @@ _UNREADABLE = 1 << 63
 
 
 def pack_held(batch: DecodedBatch, offset: Offset) -> bytes:
-    """A record as it is held beside the log: with the time when it was appended, and whether it is readable."""
+    """Encode a record for holding outside the log, with its append time and whether it is readable."""
     mark = 0 if batch.is_readable else _UNREADABLE
     return _WALL.pack(batch.wall_ms | mark) + batch.records[offset - batch.base_offset].SerializeToString()
 
@@ -244,11 +245,12 @@ def unpack_held(offset: Offset, held: bytes) -> DecodedBatch:
 
 
 def enqueue_op(queue: QueueId, settings: QueueSettings, first: Offset, batches: Sequence[DecodedBatch]) -> Enqueue:
-    """The op that makes the records of `batches` from `first` on known to a group, at most ENQUEUE_MAX."""
+    """Return the op that enqueues the records of `batches` from `first` on, at most ENQUEUE_MAX of them."""
     records: list[types_pb2.Record] = []
     hidden: list[int] = []
     for batch in batches:
-        # The first one may begin with known records: behind a record that is held comes the batch that it is from.
+        # A batch may begin with records that were already taken: a held record is followed by the batch that it came
+        # from.
         at = first + len(records)
         records += batch.records[at - batch.base_offset : first + ENQUEUE_MAX - batch.base_offset]
         if batch.is_hidden:
@@ -282,12 +284,12 @@ def _time(wall_ms: int) -> WallMs:
 
 
 def key_hash(record: types_pb2.Record) -> int:
-    """Never 0 for a record with a key; 0: it has none."""
+    """Return a non-zero hash of the record's key, or 0 if it has no key."""
     return _hash(record.key) if record.HasField("key") else 0
 
 
 def lane_hash(record: types_pb2.Record, fair_by: str) -> int:
-    """Of the value that assigns a record to a lane; 0: it has none."""
+    """Return the hash of the value that assigns a record to a lane, or 0 if it has none."""
     if fair_by == "key":
         return key_hash(record)
     name = fair_by.removeprefix("header:")

@@ -1,4 +1,4 @@
-"""Requests to the leader of a partition's queues, and its answers: one object for each call of ``QueueGroupLeader``."""
+"""The request and result types of ``QueueGroupLeader``."""
 
 from __future__ import annotations
 
@@ -21,24 +21,24 @@ from raftmq.v1 import types_pb2
 
 @frozen
 class ReceiveRequest:
-    """What a worker is ready to take, and how long it waits for it."""
+    """A worker's request for messages."""
 
     worker: str
     messages: int
-    """At most; at least 1."""
+    """Maximum number of messages, at least 1."""
     bytes: int
-    """Of records, softly: the message that exceeds it is the last."""
+    """Soft limit on the size of the records. The message that exceeds it is the last."""
     lease_ms: int
     wait_ms: int = 0
-    """How long to wait where no message is ready."""
+    """How long to wait if no message is ready."""
     attempt_id: str = ""
-    """A repeated call under the same id gets the same messages, if the first answer was lost. Empty: no repetition."""
+    """A retry with the same id gets the same messages if the first response was lost. Empty disables this."""
     leaves: bool = False
-    """The worker is gone: it takes nothing, by this call or by those that wait."""
+    """Whether the worker is leaving. It then gets no messages, from this call or from its waiting calls."""
     run_max: int = 0
-    """Most messages of one key, in a group ordered by key; 0: one."""
+    """Maximum number of messages per key in a group ordered by key. 0 means one."""
     reuses_id: bool = False
-    """It is a new call if the earlier one under `attempt_id` has ended, and there is nothing to repeat."""
+    """Whether this counts as a new call if the earlier one with `attempt_id` has ended and left nothing to repeat."""
 
 
 class Delivery(NamedTuple):
@@ -52,15 +52,15 @@ class Delivery(NamedTuple):
     wall_ms: int
     """When it was appended."""
     first_ms: int = 0
-    """When it was first delivered; 0: unknown."""
+    """When it was first delivered, or 0 if unknown."""
 
 
 @frozen
 class Received:
-    """The messages of one call; none if there were none in time."""
+    """The result of a receive call. It has no deliveries if none arrived in time."""
 
     secret: bytes
-    """Of the lease: only a request with this secret may settle its messages."""
+    """The secret of the lease. Only a request with this secret may settle its messages."""
     lease_ms: int
     """How long the lease lasts, counted from when it was proposed, or from when the call arrived if that was later."""
     waited_ms: int
@@ -87,21 +87,21 @@ Leases = dict[tuple[int, bytes], list[int]]
 
 @frozen
 class SettleRequest:
-    """Messages that are settled alike."""
+    """A request to settle messages, all in the same way."""
 
     tokens: Sequence[DeliveryToken]
     kind: SettleKind
     timeout_ms: int
     delay_ms: int | None = None
-    """Of RETRY; None: the group's back-off."""
+    """The delay for RETRY, or None to use the group's back-off."""
     reason: str = ""
-    """Of PARK."""
+    """The reason for PARK."""
     error: str = ""
-    """Of RETRY and PARK: what went wrong, for operators."""
+    """For RETRY and PARK, a description of the failure for operators."""
     processed_keys: Sequence[bytes] = ()
-    """Of ACK: one for each message, remembered in the same step; empty: none."""
+    """For ACK, one key per message to mark as processed atomically, or empty."""
     undelivered: bool = False
-    """Of RELEASE: nobody has seen them."""
+    """For RELEASE, whether the messages never reached a worker."""
 
     def ops(self, queue: QueueId, leases: Leases) -> list[Settle]:
         """One op for each of `leases`, which are those of its tokens."""
@@ -118,35 +118,35 @@ class SettleRequest:
 
 @frozen
 class ReserveRequest:
-    """Messages that are acknowledged in a producer's transaction."""
+    """A request to acknowledge messages within a producer's transaction."""
 
     tokens: Sequence[DeliveryToken]
     producer_id: ProducerId
     producer_epoch: int
     timeout_ms: int
     enlistment: Enlistment | None = None
-    """Of the partition in the transaction; None: that is open here already."""
+    """The partition's enlistment in the transaction, or None if the transaction is already open here."""
 
 
 @frozen
 class ExtendRequest:
-    """Leases that are to last `lease_ms` from now on. A lease is extended for all of its messages."""
+    """A request to make leases last `lease_ms` from now. A lease is extended for all of its messages."""
 
     tokens: Sequence[DeliveryToken]
     lease_ms: int
     timeout_ms: int
     alone: bool = False
-    """Only for these messages, and also if that is sooner than before."""
+    """Whether to change the deadline of only these messages, even if the new one is earlier."""
 
 
 @frozen
 class PublishRequest:
-    """Messages that are acknowledged, and a batch that is appended in the same entry."""
+    """A request to acknowledge messages and append a batch in the same entry."""
 
     acks: SettleRequest
-    """Of kind ACK, with at least one token."""
+    """The acknowledgements. Their kind is ACK, and there is at least one token."""
     append: AppendRequest
-    """Of the batch; ``settled`` is filled in from `acks`."""
+    """The batch to append. Its ``settled`` is filled in from `acks`."""
 
 
 def by_lease(tokens: Sequence[DeliveryToken]) -> Leases:
@@ -163,13 +163,14 @@ def by_lease(tokens: Sequence[DeliveryToken]) -> Leases:
 
 
 class GroupDepth(NamedTuple):
-    """How many records of a partition are in which state for a group."""
+    """The number of a partition's records in each state, for one queue group."""
 
     counts: GroupCounts | None
-    """Of the records that the group knows; None: the partition does not know the group yet."""
+    """Counts of the enqueued records, or None if the partition does not know the group yet."""
     unseen: int
-    """Records that the group does not know yet."""
+    """Number of records that the group has not enqueued yet."""
     breaker_until_ms: int | None = None
-    """Wall time until which the circuit breaker is open, or was without a success since; None: it is closed."""
+    """Wall time until which the circuit breaker is open, or was open if nothing has succeeded since. None if it is
+    closed."""
     is_trying: bool = False
-    """The breaker was open, and lets one message at a time through."""
+    """Whether the breaker is half-open and lets one message through at a time."""

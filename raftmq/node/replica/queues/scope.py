@@ -25,10 +25,12 @@ from raftmq.node.replica.queues.requests import Leases
 
 SCOPE_BYTES = 8
 NO_LEASE = 0
-"""No lease has this number, so every replica answers an acknowledgement that names it with LEASE_EXPIRED."""
+"""No lease has this number, so every replica rejects an acknowledgement that names it with LEASE_EXPIRED."""
 
 
 class LeaseScope:
+    """Creates and recognises the lease secrets of one queue group in one cluster."""
+
     def __init__(self, cluster_id: str, queue: QueueId) -> None:
         self._prefix = blake2b(f"{cluster_id}/{queue}".encode(), digest_size=SCOPE_BYTES).digest()
 

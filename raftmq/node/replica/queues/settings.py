@@ -12,35 +12,35 @@ from raftmq.settings import QUEUE_GROUP_SETTINGS
 
 
 class SettingsContext(NamedTuple):
-    """What the settings depend on besides those of the group."""
+    """The facts about the topic and the cluster that a group's settings depend on."""
 
     partitions: int
-    """Of the topic. They share a drain rate."""
+    """Number of partitions of the topic, which share the drain rate."""
     cluster_version: int
-    """What all nodes support."""
+    """The version that all nodes support."""
     cluster_id: str = ""
     """The id of the cluster, which goes into the secrets of leases (see ``scope``)."""
 
     @property
     def is_exact(self) -> bool:
-        """All nodes support shares of a drain rate that are no whole numbers."""
+        """Whether all nodes support fractional shares of a drain rate."""
         return self.cluster_version >= DRAIN_SHARED
 
     @property
     def has_sweeps(self) -> bool:
-        """All nodes support sweeps, and releases that count as no delivery."""
+        """Whether all nodes support sweeps, and releases that do not count as a delivery."""
         return self.cluster_version >= SWEEPS
 
     @property
     def rules(self) -> int:
-        """The newest that all nodes support: see ``QueueSettings.rules``."""
+        """The newest rules that all nodes support. See ``QueueSettings.rules``."""
         if self.cluster_version >= FIRST_DELIVERIES:
             return TIMED_RULES
         return RULES if self.cluster_version >= QUEUE_RULES else 0
 
 
 def age_of(group: QueueGroupRecord, context: SettingsContext) -> tuple[int, int, int]:
-    """Of the settings that ``settings_of`` returns; cheaper."""
+    """Return the ``age`` of the settings that ``settings_of`` would return, without building them."""
     drain_parts = context.partitions if context.is_exact and group.settings.drain_per_s else 1
     return group.version, drain_parts, context.rules
 

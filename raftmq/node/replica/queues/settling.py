@@ -1,6 +1,6 @@
-"""Acknowledging messages in transactions, giving their leases other ends, and what became of each message of a request.
+"""Transactional acknowledgements, lease extensions, and the per-message statuses of settle requests.
 
-Messages of a transaction are reserved for its end, which decides in the same log.
+Messages acknowledged in a transaction are reserved until its end marker, in the same log, decides their fate.
 """
 
 from __future__ import annotations
@@ -32,14 +32,15 @@ if TYPE_CHECKING:
     from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 
 RESERVED_MAX = 50_000
-"""Messages of one partition that a transaction acknowledges for a group. Every replica applies its end in one step."""
+"""Maximum number of messages that a transaction acknowledges per partition and group. Every replica applies its end in
+one step."""
 
 
 async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Status]:
-    """What became of each message: OK, or DUPLICATE, if the transaction has it now.
+    """Reserve messages for a transaction and return the status of each: OK or DUPLICATE if it is now reserved.
 
-    Raises FencedProducer, PreconditionFailed where these are too many, and NotReady where the coordinator of the
-    transaction has to be asked first, or anew: nothing has happened then.
+    Raises FencedProducer, PreconditionFailed if there are too many, or NotReady if the partition first has to be
+    enlisted, or enlisted again, with the coordinator. Nothing has happened in these cases.
     """
     state, producer_id = group.state, request.producer_id
     if state is not None and state.leases.reserved_records[producer_id] + len(request.tokens) > RESERVED_MAX:
@@ -61,8 +62,8 @@ async def reserve(group: QueueGroupLeader, request: ReserveRequest) -> list[Stat
 
 
 async def extend(group: QueueGroupLeader, request: ExtendRequest) -> tuple[list[Status], int | None]:
-    """A status for each message, and for how many milliseconds from now the shortest of the extended leases lasts;
-    None: none was extended."""
+    """Extend leases. Return the status of each message, and the milliseconds left on the shortest extended lease, or
+    None if none was extended."""
     leases, tokens = by_lease(request.tokens), request.tokens
     ops = [
         Retime(group.queue, LeaseId(lease), secret, [tokens[at].offset for at in positions], request.lease_ms)
@@ -83,7 +84,7 @@ async def extend(group: QueueGroupLeader, request: ExtendRequest) -> tuple[list[
 
 
 def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> list[Status]:
-    """For each of `count` tokens what became of it; `answers`: one for each of `leases`."""
+    """Return the status of each of `count` tokens. `answers` has one result for each of `leases`."""
     statuses = [Status.LEASE_EXPIRED] * count
     for answer, positions in zip(answers, leases.values(), strict=True):
         if isinstance(answer, Settled):
@@ -93,8 +94,8 @@ def statuses_of(count: int, leases: Leases, answers: Sequence[QueueAnswer]) -> l
 
 
 def repeat_answers(state: QueueGroup, request: SettleRequest, statuses: list[Status]) -> None:
-    """A repeated request gets the answer of the first one: that the work had been done before under another message, or
-    that the message came back for the last time."""
+    """Change `statuses` so that a retry gets the result of the original request: that the work was already done for
+    another message, or that the message had its last attempt."""
     may_end = request.kind is SettleKind.RETRY or (
         request.kind is SettleKind.RELEASE and state.settings.deliveries_max and not request.undelivered
     )

@@ -1,11 +1,11 @@
-"""What a queue group loses without a worker's word: records that are too old, too many, or purged; and when.
+"""Removes the records of a queue group that expire, exceed its limit or are purged.
 
-Before a call is answered, what concerns it is done: no grant finds a record that was too old, or one too many, when its
-call arrived. Calls that were waiting get new records first. Without calls the same is done on time, by one timer for
-the next moment at which something is due, and at most every REST_S: a group with nothing due costs nothing.
+The sweeps that affect a call run before it is served, so no grant includes a record that was expired or over the limit
+when its call arrived. Calls that were already waiting get new records first. Without calls, a single timer runs the
+sweeps when they are due, at most once every REST_S, so a group with nothing due costs nothing.
 
-Age (``message_ttl_ms``) takes no state of single records: the log's times never go back, so the leader looks up the
-first offset that is young enough, and only when the oldest record that it knows of has had its time.
+Expiry (``message_ttl_ms``) needs no per-record state. Log times never decrease, so the leader looks up the first offset
+that is young enough, and only once the oldest record that it knows of has expired.
 """
 
 from __future__ import annotations
@@ -32,19 +32,21 @@ if TYPE_CHECKING:
     from raftmq.node.replica.queues.group_leader import QueueGroupLeader
 
 REST_S = 0.05
-"""Between two rounds that no call waits for, so that what becomes due one after the other shares entries."""
+"""Minimum interval between sweeps that no call is waiting for, so that records due in quick succession share
+entries."""
 FAILED_REST_S = 1.0
 GRACE_MS = 10
-"""A record outlives its age by so much unless a call asks: however short that age is, a waiting call gets it."""
+"""A record outlives its TTL by this much unless a call arrives, so that a waiting call gets it however short the TTL
+is."""
 COUNTED_MAX = 65_536
-"""Idle records that a group comes to know so that they are counted rightly: unseen ones may have expired, be scheduled,
-or be no messages at all."""
+"""Maximum number of idle records that a group enqueues to count them accurately. Unseen records may be expired,
+scheduled, or not messages at all."""
 ROUND_TIMEOUT_MS = 10_000
 CATCH_UP_MS = 1_000
 
 
 class Sweeper:
-    """Of one group, for one term."""
+    """Sweeps one queue group during one leader term."""
 
     def __init__(self, group: QueueGroupLeader) -> None:
         self._group = group
@@ -53,23 +55,24 @@ class Sweeper:
         self._rests_until = 0.0
         self._has_failed = False
         self._aged: QueueGroup | None = None
-        """The state that the following two are about: a seek makes another."""
+        """The state that the next two fields refer to. A seek replaces the state."""
         self._oldest_ms = 0
         """No record that has yet to expire for its age was appended before this."""
         self._swept = (0, 0)
-        """(wall stamp, offset): what was too old then, of the records before that offset, has expired."""
+        """A wall stamp and an offset. All records before that offset that were appended by then have been expired."""
 
     # -- for calls ---------------------------------------------------------------------------------------------------
 
     def urgent_below(self, state: QueueGroup) -> int:
-        """The records before this offset decide what a grant gets: one has a priority, or the oldest are too many."""
+        """Return the offset below which records must be enqueued before a grant, because one has a priority or the
+        group is over its limit."""
         leader = self._leader
         is_over = self._kept(state) is not None
         below = leader.next_offset if is_over else min(leader.machine.prioritized_below, leader.next_offset)
         return below if state.frontier < below and has_room(state) else 0
 
     def holds_back(self, state: QueueGroup, call: PendingReceive) -> bool:
-        """Whether a sweep has to come before the grant for `call`; it is begun then."""
+        """Return whether a sweep must run before the grant for `call`, and start it if so."""
         is_too_old = self._may_be_too_old(state, call.wall_ms, call.horizon)
         if not is_too_old:
             kept, known = self._kept(state), state.ready + len(state.waiting) + self._group.lookahead.arriving
@@ -79,12 +82,12 @@ class Sweeper:
         return True
 
     def before_grant(self, state: QueueGroup, call: PendingReceive) -> None:
-        """Submit what takes the records that were too many when `call` arrived."""
+        """Submit the sweep of the records that were over the limit when `call` arrived."""
         if (op := self._overflow_op(state, call.horizon)) is not None:
             self._leader.submit(op, self._note_overflow)
 
     async def catch_up(self) -> None:
-        """Apply all that is due, so that the group's numbers are those of now; as far as CATCH_UP_MS allow."""
+        """Apply everything that is due so that the group's counts are current, for at most CATCH_UP_MS."""
         with suppress(RaftmqError, TimeoutError):
             async with asyncio.timeout(CATCH_UP_MS / 1000):
                 if self._group.state is None:
@@ -92,8 +95,8 @@ class Sweeper:
                 await self._round(0, self._counted_below)
 
     async def purge(self, timeout_ms: int) -> int:
-        """Close all records that are neither leased nor parked. Returns how many. Raises DeadlineExceeded, NotLeader
-        and the like; some may be gone then."""
+        """Remove all records that are neither leased nor parked, and return their number. Some may already be removed
+        if this raises DeadlineExceeded, NotLeader or a similar error."""
         op, purged = Sweep(self._group.queue, Cause.PURGED, self._leader.next_offset), 0
         try:
             async with asyncio.timeout(timeout_ms / 1000):
@@ -112,12 +115,12 @@ class Sweeper:
     # -- on time -----------------------------------------------------------------------------------------------------
 
     def tend(self, state: QueueGroup) -> None:
-        """In each pass, after the calls were served: begin what is due."""
+        """Start a sweep if one is due. This runs in each pass, after the calls were served."""
         if self.due_in_ms(state) == 0:
             self._begin(GRACE_MS)
 
     def due_in_ms(self, state: QueueGroup) -> int | None:
-        """When ``tend`` has something to do; None: not by time alone."""
+        """Return the time until ``tend`` has work, or None if no timer is pending."""
         if self._is_busy or not (self._group.is_watched or state.frontier < self._leader.machine.prioritized_below):
             return None
         wait, (tick, wall_ms), ttl_ms = inf, self._leader.stamp(), self._group.record.settings.message_ttl_ms
@@ -154,7 +157,7 @@ class Sweeper:
         self._leader.wake()
 
     async def _round(self, grace_ms: int, wanted_below: Callable[[QueueGroup], int]) -> None:
-        """All that was due when it began. Age comes first: unseen records that are too old need not be read."""
+        """Sweep everything that is due now. Expiry comes first, so that expired unseen records need not be read."""
         group, leader = self._group, self._leader
         end, now = leader.next_offset, Now(*leader.stamp())
         await self._expire(now.wall_ms - grace_ms, end)
@@ -171,7 +174,8 @@ class Sweeper:
             await work
 
     def _wanted_below(self, state: QueueGroup) -> int:
-        """The group is to know the records before this offset though no call asks: any of them may expire soon."""
+        """Return the offset up to which records must be enqueued even without calls, because any of them may expire
+        soon."""
         if self._group.record.settings.at_expiry == "park" and has_room(state):
             return self._leader.next_offset
         return self.urgent_below(state)
@@ -182,7 +186,8 @@ class Sweeper:
     # -- too many ----------------------------------------------------------------------------------------------------
 
     def _kept(self, state: QueueGroup) -> int | None:
-        """How many records without a worker fit the limit, where it holds exactly and there are more; else None."""
+        """Return how many unleased records fit an exactly enforced limit, or None if there is none or it is not
+        exceeded."""
         record, leader = self._group.record, self._leader
         if not record.settings.drops_exactly:
             return None
@@ -190,8 +195,8 @@ class Sweeper:
         return room.fitting(leader.extents, leader.next_offset)
 
     def _overflow_op(self, state: QueueGroup, horizon: int) -> Sweep | None:
-        """Takes what is too much of the records before `horizon`; None: nothing is. Unseen records count only where the
-        group cannot come to know them: some may be no messages."""
+        """Return the sweep of the excess records before `horizon`, or None. Unseen records count only if the group
+        cannot enqueue them, because some may not be messages."""
         kept = self._kept(state)
         if kept is None:
             return None
@@ -259,5 +264,5 @@ class Sweeper:
 
 
 def _first_mortal(state: QueueGroup) -> int:
-    """The first record that has yet to expire for its age, unless it is final before."""
+    """Return the first record that can still expire by age."""
     return next(state.open.offsets(state.expired_below), state.frontier)

@@ -1,8 +1,8 @@
-"""Whose turn it is in a group with ``single_active_worker``.
+"""Chooses the active worker of a group with ``single_active_worker``.
 
-Only the leader knows the line. The leases are in the log, and name their workers: so a new leader goes on with the
-worker that has messages, and no other gets any beside it. Where none has any, nothing is under way whose order could
-suffer, and the first to ask is active.
+Only the leader knows the line of workers. Leases are in the log and name their workers, so a new leader continues with
+the worker that holds messages, and no other worker gets any meanwhile. If no worker holds any, nothing is in flight
+whose order could suffer, and the first caller becomes active.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from math import inf
 from raftmq.core.partition.queues.leases import Leases
 
 GONE_AFTER_S = 5.0
-"""A worker loses its place that has had no call for so long; the active one, neither a call nor a lease."""
+"""A worker loses its place after this long without a call. The active worker must also be without a lease."""
 
 
 class WorkerLine:
@@ -22,7 +22,7 @@ class WorkerLine:
     def __init__(self, leases: Leases) -> None:
         granted = sorted((lease.origin or number, lease.worker) for number, lease in leases if lease.outstanding)
         self._gone_at: dict[str, float] = {worker: inf for _, worker in granted[-1:]}
-        """When each loses its place; inf: it is busy."""
+        """When each worker loses its place, or infinity while it is busy."""
 
     @property
     def active(self) -> str | None:
@@ -30,11 +30,11 @@ class WorkerLine:
 
     @property
     def changes_at(self) -> float:
-        """When the active one loses its place to another; inf: not by time alone."""
+        """When the active worker will lose its place to another, or infinity if no timer is pending."""
         return next(iter(self._gone_at.values())) if len(self._gone_at) > 1 else inf
 
     def update(self, calling: Iterable[str], leases: Leases, now: float) -> None:
-        """`calling`: the workers of all calls that have no answer yet, in the order of these."""
+        """Update the line. `calling` lists the workers of all pending calls, in order of arrival."""
         busy = dict.fromkeys(calling, inf)
         if (active := self.active) is not None and active in leases.holders:
             busy[active] = inf

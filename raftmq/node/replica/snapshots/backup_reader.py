@@ -1,9 +1,9 @@
-"""What backups read of this node's replicas: committed entries, and the state that goes with them at one moment.
+"""Serves backups from this node's replicas: committed entries, and the matching state at one point in time.
 
-The same parts as in a snapshot for another replica (``outgoing.py``), but apart: the state of all partitions
-is taken within a moment, and their logs, which never change, are read at leisure afterwards. Replicas that need a
-snapshot do not wait behind backups, and neither do producers: logs are read at `bytes_per_s` at most, all together, and
-off the loop.
+These are the same parts as in a snapshot for another replica (``outgoing.py``), but read separately. The state of all
+partitions is captured almost at once, and their logs, which never change, are read slowly afterwards. Neither replicas
+that need a snapshot nor producers wait behind backups: logs are read off the event loop, at no more than `bytes_per_s`
+in total.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ from raftmq.node.replica.snapshots.outgoing import PART_BYTES, OutgoingSnapshot,
 from raftmq.node.replica.snapshots.transfer import LogReader, segment_parts, size_of
 
 AT_ONCE = 4
-"""States that are sent, and parts of logs that are read, at the same time: as many as one backup asks for. Others are
-told to come again."""
+"""Maximum number of concurrent state transfers, and of concurrent log reads. This is what one backup requests; further
+requests fail with Overloaded."""
 CUT_TRIES = 200
 CUT_PAUSE_S = 0.01
 RETRY_MS = 50
@@ -31,30 +31,31 @@ RETRY_MS = 50
 
 @frozen
 class LogPart:
-    """Entries from where they were asked for; none where the log begins later, at ``start``."""
+    """Entries from the requested index on. There are none if the log begins later, at ``start``."""
 
     entries: SnapshotEntries
     start: LogIndex
 
 
 class LogCopies:
-    """Answers those who make a backup."""
+    """Serves the state and log reads of backup clients."""
 
     def __init__(self, replicas: ReplicaManager, reader: LogReader, bytes_per_s: int) -> None:
         self._replicas = replicas
         self._reader = reader
         self._bytes_per_s = bytes_per_s
         self._throttled_until = 0.0
-        """By the loop's clock: when what was read is paid off."""
+        """The loop time until which the reads so far have used up the rate limit."""
         self._states = _Places("states")
         self._logs = _Places("logs")
 
     async def state(self, group_id: GroupId, at_least: LogIndex) -> AsyncGenerator[SnapshotPart, None]:
-        """Head, state and end, as of one moment at which entry `at_least` was applied. For a compacted
-        partition the base and the log follow, since these fit only together. For the metadata its short log follows.
-        The caller must close the generator if it stops early.
+        """Yield the head, state and end of a snapshot taken after entry `at_least` was applied.
 
-        Raises Overloaded, DataLoss, and NotReady where this replica does not come to such a moment soon.
+        For a compacted partition the segment and the log follow, because they are only consistent together. For the
+        metadata its short log follows. The caller must close the generator if it stops early.
+
+        Raises Overloaded, DataLoss, or NotReady if this replica does not reach such a state soon.
         """
         with self._states.taken():
             replica, cut = await self._cut(group_id, at_least)
@@ -67,7 +68,7 @@ class LogCopies:
                         async for compacted in parts:
                             yield compacted
             if cut.has_segment:
-                self._replicas.touch(group_id)  # its base has stood still
+                self._replicas.touch(group_id)  # compaction was paused
 
     async def _compacted(
         self, replica: Replica, cut: OutgoingSnapshot
@@ -85,13 +86,13 @@ class LogCopies:
             yield entries
 
     async def entries(self, group_id: GroupId, first: LogIndex, last: LogIndex, max_bytes: int) -> LogPart:
-        """Committed entries from `first` on, up to `last`; one at least, then until there are `max_bytes`.
+        """Return committed entries from `first` to `last`: at least one, and further ones up to `max_bytes`.
 
-        Raises NotReady where this replica does not know yet that `last` is committed, or its log changes under each
-        read, Overloaded, DataLoss, and the error of `expect_metadata_entry`.
+        Raises NotReady if this replica does not know yet that `last` is committed, or its log changes during each read.
+        Also raises Overloaded, DataLoss, and the error of `expect_metadata_entry`.
         """
         with self._logs.taken():
-            for is_last in (False, True):  # what is damaged stays damaged; a bit that was flipped on its way does not
+            for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
                 replica = _present(self._replicas, group_id)
                 if replica.machine.applied_index < last or replica.node.persisted_index < last:
                     raise NotReady(f"this replica holds entry {last} of group {group_id}, or knows of it, only later")
@@ -108,13 +109,13 @@ class LogCopies:
         raise NotReady(f"the log of group {group_id} was trimmed, or replaced by a snapshot, under the read")
 
     async def _throttle(self, size: int) -> None:
-        """Wait until so many bytes may have been read, after all that others have read."""
+        """Wait until the rate limit allows `size` more bytes, after those of all other readers."""
         now = asyncio.get_running_loop().time()
         self._throttled_until = max(now, self._throttled_until) + size / self._bytes_per_s
         await asyncio.sleep(self._throttled_until - now)
 
     async def _cut(self, group_id: GroupId, at_least: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
-        for _ in range(CUT_TRIES):  # under load something is often applied that is not durable here yet
+        for _ in range(CUT_TRIES):  # under load, applied entries are often not yet durable here
             replica = _present(self._replicas, group_id)
             try:
                 cut = capture_snapshot(replica, LogIndex(0)) if replica.machine.applied_index >= at_least else None
@@ -126,7 +127,7 @@ class LogCopies:
         raise NotReady(f"the replica of group {group_id} on this node is behind entry {at_least}")
 
     def _judge(self, replica: Replica, first: LogIndex, loss: DataLoss, is_last: bool) -> None:
-        """What could not be read may have been trimmed meanwhile, or moved by a snapshot; else it is damaged."""
+        """Treat a second failed read as damage, unless the entries were trimmed or replaced by a snapshot meanwhile."""
         is_there = self._replicas.group(replica.id) is replica and replica.row.generation == replica.generation
         if is_last and is_there and first >= replica.row.raft_start:
             self._replicas.rebuilder.found(replica, loss.message)
@@ -134,7 +135,7 @@ class LogCopies:
 
 
 class _Places:
-    """So many may be served at once."""
+    """Limits concurrent requests to ``AT_ONCE``."""
 
     def __init__(self, what: str) -> None:
         self._what = what
@@ -166,7 +167,7 @@ def expect_metadata_entry(row: ReplicaRow, index: LogIndex) -> None:
 
 
 def _present(replicas: ReplicaManager, group_id: GroupId) -> Replica:
-    """The replica on this node. Raises NotReady where there is none that could answer."""
+    """Return the local replica. Raises NotReady if there is none in service."""
     replica = replicas.group(group_id)
     if replica is None or replica.is_out_of_service:
         raise NotReady(f"this node has no replica of group {group_id} that could be read now")

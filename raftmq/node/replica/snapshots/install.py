@@ -1,17 +1,17 @@
-"""Taking a snapshot: a new generation of the replica is filled beside the old one, which then makes room at once.
+"""Installs a snapshot: a new generation of the replica is filled beside the old one, and then replaces it atomically.
 
     old generation   |=========== goes on: appends, votes, reads ===========| dropped
-    new generation   |  base, entries, part by part ...    | state, row     | the replica
+    new generation   |  segment, entries, part by part ... | state, row     | the replica
                                                               one batch ─────┘
 
 The replica's row names the generation that is being filled, before anything is written there, and names it as *the*
-generation in the batch that also writes the state and drops the old one. So a process that dies at any moment leaves
-the old replica, with rows beside it that the next start removes, or the new one.
+generation in the batch that also writes the state and drops the old one. So a crash at any moment leaves either the new
+replica, or the old one with extra rows that the next start removes.
 
-Everything that arrives is checked: each entry by its own checksums, and by the chain hash on top of the one before; the
-end by term, chain and offset; the base and the state by their digests, and by where they say that they are. A stream
-may break off and go on from any other snapshot (but see ``continues``): entries are the same everywhere, and state is
-kept in memory until it is whole.
+Everything that arrives is verified: each entry by its own checksums and by the hash chain; the end by term, chain and
+offset; the compacted segment and the state by their digests and by the positions that they claim. An interrupted stream
+may resume from any other snapshot (but see ``continues``), because entries are the same everywhere and the state is
+kept in memory until it is complete.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ if TYPE_CHECKING:
 
 
 class IncomingSnapshot:
-    """One snapshot on its way into ``generation``. Is a ``replica.Installable`` once ``is_whole``."""
+    """A snapshot that is being received into ``generation``. It can be passed to ``Replica.install`` once
+    ``is_whole``."""
 
     def __init__(self, generation: Generation, head: SnapshotHead, kind: TopicKind | None) -> None:
         """`head` begins with the sender's first entry. `kind` is the kind of the replica's topic, or None for the
@@ -85,20 +86,20 @@ class IncomingSnapshot:
 
     @property
     def next_index(self) -> LogIndex:
-        """First entry that is missing."""
+        """The index of the first missing entry."""
         return self._start if self._end is None else LogIndex(self._end.index + 1)
 
     @property
     def segment(self) -> SegmentRow | None:
-        """What is left of the entries before the first one. None: the log was never compacted."""
+        """The row of the compacted segment, or None if the log was never compacted."""
         return None if self._segment is None else self._segment.row
 
     def continues(self, head: SnapshotHead) -> bool:
-        """Whether what comes after `head` goes on where this snapshot broke off.
+        """Return whether the stream that begins with `head` resumes this snapshot where it was interrupted.
 
-        A base that broke off begins anew. And the state that comes at the end knows transactions that were aborted as
-        far back as its own replica's log goes. If that is compacted further than the log that has come so far, some are
-        missing, and their records would be taken for committed ones.
+        An interrupted segment is restarted. Also, the state at the end of a stream knows aborted transactions only as
+        far back as its source's log goes. If that log is compacted further than the one received so far, some are
+        missing, and their records would be mistaken for committed ones.
         """
         if self._end is None and (self._segment or head.base):
             return False
@@ -107,7 +108,7 @@ class IncomingSnapshot:
         return head.first_index == self.next_index <= head.meta.index + 1
 
     def take(self, part: SnapshotPart) -> list[WriteOp]:
-        """What is to be written for `part`. Raises CorruptEntry where it cannot be what it should be."""
+        """Verify `part` and return its writes. Raises CorruptEntry if it is invalid."""
         assert not self.is_whole
         match part:
             case SnapshotHead():
@@ -146,19 +147,19 @@ class IncomingSnapshot:
         )
 
     def state_ops(self) -> list[WriteOp]:
-        """The derived state, to be written along with the row; and the base's own row."""
+        """Return the writes of the derived state and the segment's row, which go with the replica's row."""
         ops: list[WriteOp] = [PutState(self.generation, kind, key, value) for kind, key, value in self._rows]
         if self._segment is not None:
             ops.append(PutHeld(self.generation, (self._segment.finish(),)))
         return ops
 
     def log_terms(self) -> LogTerms:
-        """The log that comes with it, for the core."""
+        """Return the terms of the snapshot's log, for the Raft core."""
         return LogTerms(self._start, self._anchor.term, self.meta.index, self._runs)
 
     @property
     def _configured_at(self) -> LogIndex:
-        """Where the configuration at the end came from; before the start, if no entry has it."""
+        """The index of the final configuration, or the index before the log start if no entry holds it."""
         return LogIndex(self._start - 1) if self._configured is None else self._configured.index
 
     def _append(self, entry: LogEntry) -> None:
@@ -195,8 +196,8 @@ class IncomingSnapshot:
         self.is_whole = True
 
     def _begins_right(self) -> bool:
-        """Whether all that can be read by the state is there. The state may come from a replica that knows of less than
-        the one before, whose base is here."""
+        """Return whether all records that the state considers readable are present. The state may come from a replica
+        that knows less than the earlier source of the segment."""
         machine, segment = self.machine, self.segment
         if segment is None:
             return machine.log_start_offset >= self._anchor.offset
@@ -211,7 +212,7 @@ class IncomingSnapshot:
 
 @frozen
 class SnapshotFetch:
-    """Fetch from `node` what a replica here needs. `from_index` 0: everything."""
+    """A request to fetch a snapshot for a local replica from `node`. A `from_index` of 0 requests everything."""
 
     group: GroupId
     node: NodeId
@@ -219,11 +220,11 @@ class SnapshotFetch:
 
 
 class SnapshotInstaller:
-    """The snapshots that are on their way to this node.
+    """Tracks and installs the snapshots that this node is receiving.
 
-    ``ReplicaEvents.snapshot_ordered`` says what to fetch. The fetching task gives the parts to ``take``, and calls
-    ``ended`` when no more will come, whatever the reason: the leader repeats its order for as long as it is needed, and
-    the next fetch goes on where this one stopped.
+    ``ReplicaEvents.snapshot_ordered`` says what to fetch. The fetching task passes the parts to ``take``, and calls
+    ``ended`` when no more will come, for whatever reason. The leader repeats its request for as long as necessary, and
+    the next fetch resumes where this one stopped.
     """
 
     def __init__(self, owner: ReplicaManager) -> None:
@@ -232,7 +233,8 @@ class SnapshotInstaller:
         self._fetching: set[GroupId] = set()
 
     def order(self, replica: Replica) -> None:
-        """The leader of `replica` wants this replica to get a snapshot. It says so again while there is no room."""
+        """Start a fetch at the request of the replica's leader. If the disk is full, the leader repeats the request
+        later."""
         leader = replica.node.leader
         if leader is None or replica.id in self._fetching or not self._has_room(replica.id):
             return
@@ -242,10 +244,10 @@ class SnapshotInstaller:
         self._owner.events.snapshot_ordered(SnapshotFetch(replica.id, leader.node, from_index))
 
     def take(self, group_id: GroupId, part: SnapshotPart, written: Callable[[], None]) -> bool:
-        """One part arrived. True: there is no more to come, or it is of no use any more.
+        """Process one part. Return True if the snapshot is complete or no longer needed.
 
-        False: ``written`` will be called when what it brought is written; wait for that before the next part. Raises
-        CorruptEntry where the part cannot be what it should be; nothing of the snapshot is kept then.
+        On False, ``written`` is called once the part is written; wait for that before passing the next. Raises
+        CorruptEntry if the part is invalid, and then discards the whole snapshot.
         """
         replica = self._owner.group(group_id)
         if replica is None or replica.is_out_of_service:
@@ -260,9 +262,9 @@ class SnapshotInstaller:
             and part.first_index > part.raft_start
         ):
             self._discard(replica)
-            return True  # this source cannot go on with what is here: the next fetch begins anew
+            return True  # this source cannot resume the snapshot: the next fetch restarts it
         if isinstance(part, SnapshotEntries) and not self._has_room(group_id):
-            return True  # the next fetch goes on from here; the end of one that is whole makes room, and may come
+            return True  # the next fetch resumes here; the final parts are accepted, as they free space
         try:
             snapshot = self._expecting(replica, part)
             ops = snapshot.take(part)
@@ -279,11 +281,11 @@ class SnapshotInstaller:
         return True
 
     def ended(self, group_id: GroupId) -> None:
-        """No more parts will come for now."""
+        """Record that a fetch has ended."""
         self._fetching.discard(group_id)
 
     def _has_room(self, group_id: GroupId) -> bool:
-        """Whether the disk has room for a snapshot of the group. A full disk still accepts the metadata: it is small,
+        """Whether the disk has space for a snapshot of the group. A full disk still accepts the metadata: it is small,
         and it may tell the node to delete topics."""
         return group_id == CONTROLLER_GROUP or self._owner.heartbeats.disk is not DiskLevel.FULL
 
@@ -295,7 +297,7 @@ class SnapshotInstaller:
                 self._discard(group)
 
     def dropped(self, group_id: GroupId) -> None:
-        """The replica is gone, with everything that was written for it."""
+        """Forget the snapshot of a replica that was removed with all its data."""
         self._snapshots.pop(group_id, None)
 
     def _discard(self, replica: Replica) -> None:

@@ -1,17 +1,17 @@
-"""What a replica gives to one that is behind the start of its log: a *cut* at its applied index.
+"""Captures a snapshot, or *cut*, at a replica's applied index, for a replica that is behind the start of its log.
 
-    head      what the snapshot stands for, and where this log begins
-    base      what is left of the entries before that, if the partition is compacted
-    entries   every entry on disk up to the cut; rows never change, so they are read at leisure
-    state     the state machine's rows, as they were at the moment of the cut
+    head      the snapshot's index and term, and where this log begins
+    segment   the compacted segment, if the partition has one
+    entries   every entry on disk up to the cut; rows never change, so they can be read slowly
+    state     the state machine's rows at the moment of the cut
     end
 
-Only the state has to be of one moment, and it is in memory: taking a cut is a copy, made between two rounds. Entries
-are the same on every replica that has them committed, so a stream that broke off may go on from another cut, or from
-another replica. What was fetched stays good, and only the state is sent anew.
+Only the state has to be captured at one moment, and it is in memory, so taking a cut is a copy made between two rounds.
+Committed entries are the same on every replica, so an interrupted stream may resume from another cut or another
+replica. The entries already fetched stay valid, and only the state is sent again.
 
-Where the partition is compacted, a replica's log begins where its base ends. So the base stands still while a snapshot
-is sent (``CompactionState.held``), and a stream that broke off goes on only where that fits (``installing``).
+In a compacted partition, a replica's log begins where its segment ends. So the segment does not change while a snapshot
+is sent (``CompactionState.held``), and an interrupted stream resumes only from a compatible source (``install``).
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftmq.node.interfaces import SnapshotEnd, SnapshotHead, SnapshotState, Sta
 from raftmq.node.replica.replica import Replica
 
 PART_BYTES = 256 * 1024
-"""About how much goes into one part."""
+"""Approximate size of one part."""
 
 StateRow = tuple[StateKind, bytes, bytes]
 _LENGTHS = struct.Struct(">BII")
@@ -35,7 +35,7 @@ _LENGTHS = struct.Struct(">BII")
 
 @frozen
 class OutgoingSnapshot:
-    """One replica at one moment. Its entries are to be read from ``generation``."""
+    """The state of one replica at one moment. Its entries are read from ``generation``."""
 
     generation: Generation
     head: SnapshotHead
@@ -43,7 +43,7 @@ class OutgoingSnapshot:
 
     @property
     def has_segment(self) -> bool:
-        """Whether the base goes along. If not, there is none, or the receiver has one already."""
+        """Whether the compacted segment is sent. If not, there is none, or the receiver already has one."""
         return bool(self.head.base) and self.head.first_index == self.head.raft_start
 
     def ending(self, part_bytes: int = PART_BYTES) -> Iterator[SnapshotState | SnapshotEnd]:
@@ -61,10 +61,10 @@ class OutgoingSnapshot:
 
 
 def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot | None:
-    """The cut at the applied index, for a replica that has all entries before `from_index` (0: none).
+    """Capture a snapshot at the applied index, for a receiver that has all entries before `from_index` (0 for none).
 
-    None where there is none to be had right now: the replica is halted, or has not made durable yet what it applied.
-    Raises StorageError where its log cannot be read.
+    Returns None if that is not possible right now, because the replica is halted or has not yet persisted what it
+    applied. Raises StorageError if its log cannot be read.
     """
     index, row = replica.machine.applied_index, replica.row
     if replica.is_out_of_service or not row.raft_start <= index <= replica.node.persisted_index:
@@ -87,7 +87,7 @@ def capture_snapshot(replica: Replica, from_index: LogIndex) -> OutgoingSnapshot
 
 
 def digest(rows: Iterable[StateRow]) -> bytes:
-    """16 bytes over rows of derived state."""
+    """Return a 16-byte hash of rows of derived state."""
     total = blake2b(digest_size=16)
     for kind, key, value in rows:
         total.update(_LENGTHS.pack(kind, len(key), len(value)) + key + value)

@@ -1,4 +1,4 @@
-"""Snapshots between nodes, for those who await: one side reads and paces, the other one writes and asks for more.
+"""Transfers snapshots between nodes. The sender reads and throttles, and the receiver writes and requests more.
 
 The receiver pulls: it takes the next part when the one before is written. So neither side holds more than a few parts
 in memory, and a transfer is as slow as the slower of the two disks. It has a connection of its own; heartbeats and
@@ -47,30 +47,31 @@ CUT_TRIES = 200
 CUT_PAUSE_S = 0.01
 
 WRITTEN_TIMEOUT_S = 30.0
-"""A receiver whose disk hangs lets its source go, which serves others meanwhile."""
+"""A receiver whose disk hangs for this long releases its source, which can then serve others."""
 
 TRANSFER_SECONDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 100.0, 300.0, 1000.0, 3000.0)
 
 Fetch = Callable[[NodeId, GroupId, LogIndex], AsyncGenerator[SnapshotPart, None]]
-"""(node, group, first entry wanted) -> parts. Raises RaftmqError, or ValueError for what is no part."""
+"""Yields the parts for a node, a group and the first entry wanted. Raises RaftmqError, or ValueError for a malformed
+part."""
 
 
 @dataclass(slots=True)
 class Transfers:
-    """What was sent, or fetched, since the start of the process."""
+    """Counters of the snapshots sent, or fetched, since the process started."""
 
     begun: int = 0
     done: int = 0
     failed: int = 0
-    """Broken off, for whatever reason: another one goes on from there."""
+    """Transfers that were interrupted for any reason. A later transfer resumes them."""
     bytes: int = 0
-    """Of the base, entries and state."""
+    """Total size of the segments, entries and state."""
     seconds: Histogram = field(default_factory=partial(Histogram, TRANSFER_SECONDS))
-    """How long those took that came to their end."""
+    """Durations of the completed transfers."""
 
     @contextmanager
     def one(self) -> Iterator[None]:
-        """Around a transfer."""
+        """Count and time one transfer."""
         self.begun += 1
         began = asyncio.get_running_loop().time()
         try:
@@ -103,18 +104,18 @@ class LogReader(Protocol):
     ) -> list[BatchRow]: ...
 
     async def read(self, work: Callable[[Store], T], generation: Generation, what: str) -> T:
-        """What `work` finds in the store. `what`: what is read, for people. Raises DataLoss where it cannot be read,
-        and Unavailable where it cannot be read now."""
+        """Run `work` on the store and return its result. `what` names the data in error messages. Raises DataLoss if it
+        cannot be read, and Unavailable if it cannot be read now."""
 
 
 SEGMENT_PART_BYTES = 64 * 1024
-"""Of a base: who gets it looks at each record."""
+"""Maximum size of a segment part. It is small because the receiver processes every record."""
 
 
 async def segment_parts(
     reader: LogReader, generation: Generation, part_bytes: int
 ) -> AsyncGenerator[SnapshotSegment, None]:
-    """All records of a base that stands still. Raises DataLoss, Unavailable."""
+    """Yield all records of a segment, which must not change meanwhile. Raises DataLoss or Unavailable."""
     offset, most = Offset(0), min(part_bytes, SEGMENT_PART_BYTES)
     while records := await reader.read(
         partial(read_part, generation=generation, offset=offset, max_bytes=most), generation, "a base"
@@ -124,18 +125,18 @@ async def segment_parts(
 
 
 def size_of(part: SnapshotSegment) -> int:
-    """In bytes."""
+    """Return the size of the part's records in bytes."""
     return sum(len(value) for _, value in part.records)
 
 
 class SnapshotSender:
-    """Answers those who fetch, each at `bytes_per_s` at most."""
+    """Serves snapshot fetches, each at no more than `bytes_per_s`."""
 
     def __init__(self, replicas: ReplicaManager, reader: LogReader, bytes_per_s: int) -> None:
         self._replicas = replicas
         self._reader = reader
         self.part_bytes = PART_BYTES
-        """About how much goes into one part."""
+        """Approximate size of one part."""
         self._bytes_per_s = bytes_per_s
         self._sending = Counter[bool]()
         """The number of transfers in flight, by whether they carry the metadata."""
@@ -157,7 +158,7 @@ class SnapshotSender:
                             yield part
         finally:
             self._sending[is_metadata] -= 1
-            self._replicas.touch(group_id)  # its base has stood still
+            self._replicas.touch(group_id)  # compaction was paused
 
     async def _parts(self, group_id: GroupId, cut: OutgoingSnapshot) -> AsyncGenerator[SnapshotPart, None]:
         head = cut.head
@@ -178,8 +179,8 @@ class SnapshotSender:
             yield ending
 
     async def _cut(self, group_id: GroupId, from_index: LogIndex) -> tuple[Replica, OutgoingSnapshot]:
-        """Under load something is often applied that is not durable here yet: wait for a moment without. The base may
-        have to be ``held`` from then on."""
+        """Capture a snapshot. Under load, applied entries are often not yet durable here, so wait for a moment when
+        they are. The segment may have to be ``held`` from then on."""
         failed: Replica | None = None
         for _ in range(CUT_TRIES):
             group = self._replicas.group(group_id)
@@ -198,7 +199,7 @@ class SnapshotSender:
         raise Unavailable(f"this node has no replica of group {group_id} that could be copied now")
 
     async def _read(self, group_id: GroupId, cut: OutgoingSnapshot, index: LogIndex) -> list[LogEntry]:
-        for is_last in (False, True):  # what is damaged stays damaged; a bit that was flipped on its way does not
+        for is_last in (False, True):  # try twice: damage persists, but a transient bit flip does not
             try:
                 return await self._reader.read_entries(cut.generation, index, cut.head.meta.index, self.part_bytes)
             except DataLoss as loss:
@@ -213,7 +214,8 @@ class SnapshotSender:
 
 
 class SnapshotReceiver:
-    """Fetches what ``Installs`` orders. A fetch that fails is not tried again here: the leader's next order is."""
+    """Fetches the snapshots that ``SnapshotInstaller`` requests. A failed fetch is retried only when the leader
+    requests it again."""
 
     def __init__(self, replicas: ReplicaManager, fetch: Fetch) -> None:
         self._replicas = replicas
@@ -223,7 +225,7 @@ class SnapshotReceiver:
         self.stats = Transfers()
 
     def ordered(self, order: SnapshotFetch) -> None:
-        """Begin, soon."""
+        """Start fetching in the background."""
         task = asyncio.get_running_loop().create_task(self._receive(order))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -239,7 +241,7 @@ class SnapshotReceiver:
         except (RaftmqError, ValueError) as error:
             log.warning("snapshot not fetched", error=str(error))
         except Exception:
-            # This task is not awaited: a bug would be silent, and the replica behind for ever.
+            # Nothing awaits this task, so a bug would go unnoticed and leave the replica behind forever.
             log.exception("snapshot not fetched")
             raise
         finally:

@@ -1,9 +1,9 @@
-"""gRPC as the event loop speaks it by itself, for the connections between nodes. ``README.md`` of ``rpc`` says why.
+"""A minimal gRPC implementation on the event loop, for connections between nodes. The transport's README says why.
 
-headers     blocks of headers, and statuses as trailers
-connection  HTTP/2: frames, settings, pings, the window of a connection
-call        one stream of it: messages, and its own window
-asking      the side that dials, and its calls
-serving     the side that listens, and its calls
-port        where it listens, with TLS or without
+headers     header blocks, and gRPC statuses as trailers
+connection  an HTTP/2 connection: frames, settings, pings and its flow-control window
+call        one HTTP/2 stream: messages and its flow-control window
+asking      the client side: outbound connections and calls
+serving     the server side: inbound connections and calls
+port        the listening socket, with or without TLS
 """

@@ -1,4 +1,4 @@
-"""The side that dials: a connection to another node, and calls on it."""
+"""The client side: outbound connections to other nodes, and the calls on them."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftmq.node.transport.wire.connection import NUMBER_MAX, Connection, Pings
 from raftmq.node.transport.wire.headers import Headers, is_http_error
 
 HEAD_START_S = 0.25
-"""Of each address of a name, before the next one is tried beside it."""
+"""How long each address of a name is tried before the next one is tried in parallel (Happy Eyeballs)."""
 
 
 class CallRefused(ConnectionError):
@@ -30,6 +30,8 @@ class CallRefused(ConnectionError):
 
 
 class OutboundConnection(Connection):
+    """A connection that this node has dialled. ``ready`` resolves once the peer has sent its settings."""
+
     def __init__(self, address: str, pings: Pings) -> None:
         super().__init__(pings, dials=True)
         self.ready: asyncio.Future[None] = self.loop.create_future()
@@ -44,7 +46,7 @@ class OutboundConnection(Connection):
 
     @property
     def has_free_stream(self) -> bool:
-        """A call can begin now without exceeding the other side's limit of concurrent streams."""
+        """Whether a call can start without exceeding the peer's limit of concurrent streams."""
         return self.takes_calls and len(self.calls) < self.calls_max
 
     def on_ready(self) -> None:
@@ -58,8 +60,11 @@ class OutboundConnection(Connection):
 
 
 async def dial(address: str, node: NodeId | None, security: Security, pings: Pings) -> OutboundConnection:
-    """A connection to ``host:port`` on which the other side has answered, and is `node` if it has a certificate; None:
-    any node of this cluster. Raises OSError. The caller bounds the time, and closes it."""
+    """Connect to ``host:port`` and wait for the HTTP/2 handshake. With TLS, the peer's certificate must be that of
+    `node`, or of any node of this cluster if `node` is None.
+
+    Raises OSError. The caller sets the timeout and closes the connection.
+    """
     loop = asyncio.get_running_loop()
     host, _, port = address.rpartition(":")
     connected = await start_connection(await resolve(host.strip("[]"), int(port)), happy_eyeballs_delay=HEAD_START_S)
@@ -88,7 +93,7 @@ async def dial(address: str, node: NodeId | None, security: Security, pings: Pin
 async def dialled(
     address: str, node: NodeId | None, security: Security, pings: Pings
 ) -> AsyncIterator[OutboundConnection]:
-    """As ``dial``, for the time of a block."""
+    """Like ``dial``, as a context manager that closes the connection."""
     connection = await dial(address, node, security, pings)
     try:
         yield connection
@@ -102,8 +107,8 @@ async def hang_up(connection: Connection) -> None:
 
 
 class OutboundCall(Call):
-    """A call that this side begins, with `metadata` as further packed headers. Raises ConnectionError, and has sent
-    nothing, if the connection takes none."""
+    """A call that this side starts, with `metadata` as additional packed headers. Raises ConnectionError, without
+    having sent anything, if the connection accepts no more calls."""
 
     def __init__(self, connection: OutboundConnection, method: str, metadata: bytes = b"") -> None:
         if not connection.has_free_stream:
@@ -113,21 +118,24 @@ class OutboundCall(Call):
         if self.number == NUMBER_MAX:
             connection.retire()
         self.headers: Headers | None = None
-        """Those with which the answer began."""
+        """The response headers, once they have arrived."""
         self.status: WireStatus | None = None
-        """How it has ended."""
+        """The final status, once the call has ended."""
         self._answers: deque[bytes] = deque()
         self._news: asyncio.Future[None] | None = None
         self.send_headers(connection.request(method) + metadata)
 
     async def news(self) -> None:
-        """Wait until headers, a message or the end have come."""
+        """Wait until headers, a message or the end of the call arrive."""
         self._news = self.connection.loop.create_future()
         await self._news
 
     async def answer(self) -> bytes | None:
-        """The next message; None after the last one. Raises the RaftmqError of another status than OK, whose outcome is
-        UNKNOWN unless the other node has told it, and CallRefused if the call was not processed."""
+        """Return the next response message, or None after the last one.
+
+        Raises CallRefused if the call was not processed. Any status other than OK raises its RaftmqError, whose outcome
+        is UNKNOWN unless the peer reported one.
+        """
         while not self._answers and self.status is None:
             self.hold(is_held=False)
             await self.news()
@@ -171,7 +179,7 @@ class OutboundCall(Call):
 
 
 async def ask(connection: OutboundConnection, method: str, request: bytes) -> bytes:
-    """The one answer to one request. Raises as ``OutboundCall`` and its ``answer`` do."""
+    """Make a unary call and return its response. Raises the errors of ``OutboundCall`` and its ``answer``."""
     call = OutboundCall(connection, method)
     try:
         call.send(request)

@@ -1,7 +1,7 @@
-"""One call of gRPC, for either side: a stream of HTTP/2 whose data are messages, each after five bytes with its length.
+"""One gRPC call, for either side: an HTTP/2 stream that carries messages, each with a five-byte length prefix.
 
-A call is *open* from its making until its connection forgets it. Subclasses are called back only while it is open, and
-once more, by ``on_failure``, if something else than they has ended it.
+A call is *open* from its creation until its connection forgets it. Subclasses get callbacks only while it is open, plus
+one ``on_failure`` if they did not end it themselves.
 """
 
 from __future__ import annotations
@@ -26,19 +26,21 @@ from raftmq.node.transport.wire.connection import (
 from raftmq.node.transport.wire.headers import Headers
 
 MAX_MESSAGE_BYTES = MESSAGE_BYTES_MAX + MESSAGE_OVERHEAD_BYTES
-"""Largest message that a peer accepts, whatever its own limit for clients is: another node hands on whatever it took.
-Frames aim at 256 KiB; a single large batch may take more."""
+"""Largest message that a peer accepts, whatever its own limit for clients is: another node forwards whatever it has
+accepted. Frames aim at 256 KiB; a single large batch may take more."""
 CREDIT_BYTES = 64 * 1024
-"""What has been read is given back to the window in such steps. They are small, as each tells the sender that the link
-lives, where it is slow and a ping waits behind the data."""
+"""Flow-control credit is returned in steps of this size. They are small because each shows the sender that the link is
+alive, even if it is slow and a ping is stuck behind the data."""
 
 _PREFIX = struct.Struct(">BI")
-"""Of a message: whether it is compressed, and its length."""
+"""The prefix of a message: its compression flag and its length."""
 _LONE_MESSAGE = struct.Struct(">IBIBI")
-"""The head of a frame and the prefix of the one message in it."""
+"""A frame header followed by the prefix of the frame's only message."""
 
 
 class Call:
+    """The base class of inbound and outbound calls, which frames messages and handles flow control."""
+
     def __init__(self, connection: Connection, number: int) -> None:
         self.connection = connection
         self.number = number
@@ -51,7 +53,7 @@ class Call:
         """All data that has arrived, including that of an incomplete message."""
         self._unsent: deque[memoryview] = deque()
         self._last: bytes | None = None
-        """The trailers that end this side, or empty to end it without any. They leave after all that is unsent."""
+        """The trailers that end this side, or empty to end it without any. They are sent after all queued data."""
         self._has_sent_all = False
         self._has_read_all = False
         self._unfinished = PartialBuffer()
@@ -62,35 +64,35 @@ class Call:
     # -- for subclasses ------------------------------------------------------------------------------------------------
 
     def on_headers(self, headers: Headers) -> None:
-        """Of the other side; more is to come."""
+        """Called with the peer's headers when more is to follow."""
 
     def on_message(self, message: bytes) -> None: ...
 
     def on_end(self, trailers: Headers) -> None:
-        """The other side has said all."""
+        """Called when the peer has closed its side of the stream."""
 
     def on_error(self, error: RaftmqError) -> None:
-        """What the other side sends cannot be read on. The call has to be ended."""
+        """Called when the peer's data cannot be read any further. The subclass must end the call."""
         raise NotImplementedError
 
     def on_failure(self, reason: str) -> None:
-        """It is over, without a status."""
+        """Called when the call has ended without a status."""
 
     def on_room(self) -> None:
-        """What had to wait has left."""
+        """Called when all queued data has been sent."""
 
     # -- writing -------------------------------------------------------------------------------------------------------
 
     @property
     def has_room(self) -> bool:
-        """Nothing waits. Whoever sends only then holds no more than one message here."""
+        """Whether no data is queued. A sender that waits for this buffers at most one message."""
         return self.is_open and not self._unsent
 
     def send_headers(self, block: bytes) -> None:
         self.connection.write_headers(self.number, block)
 
     def send(self, message: bytes) -> None:
-        """Never waits, and calls nobody back."""
+        """Send or queue a message. This never blocks and runs no callbacks."""
         connection, size = self.connection, len(message) + _PREFIX.size
         if not self.is_open:
             return
@@ -106,7 +108,7 @@ class Call:
         connection.write(_LONE_MESSAGE.pack(size << 8 | DATA, 0, self.number, 0, len(message)) + message)
 
     def end(self, trailers: bytes = b"") -> None:
-        """Send nothing after what has been given. With `trailers`, as the side that answers has, the call is over."""
+        """Close this side after the queued data. With `trailers`, which the server sends, the whole call ends."""
         if not self.is_open or self._last is not None:
             return
         self._last = trailers
@@ -114,7 +116,7 @@ class Call:
             self._send_last(self._last)
 
     def send_more(self) -> bool:
-        """Its turn: a frame of what waits. Whether there was room."""
+        """Send one frame of queued data, and return whether flow control allowed it."""
         if not self.is_open or not self._unsent or not self._send_frame():
             return False
         del self.connection.waiting[self.number]
@@ -153,7 +155,7 @@ class Call:
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def hold(self, *, is_held: bool) -> None:
-        """While it is held, no more comes than the window has room for."""
+        """Pause or resume returning credit. While the call is held, no more than its window can arrive."""
         self._is_held = is_held
         self._give_credit()
 
@@ -207,7 +209,7 @@ class Call:
     # -- the end -------------------------------------------------------------------------------------------------------
 
     def cancel(self, code: int = CANCEL) -> None:
-        """Be done with it, and tell the other side unless both have said all. Idempotent."""
+        """End the call, and reset the stream unless both sides have closed it. This is idempotent."""
         if self.is_open:
             if not (self._has_sent_all and self._has_read_all):
                 self.connection.reset(self.number, code)

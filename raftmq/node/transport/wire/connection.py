@@ -1,11 +1,11 @@
-"""One connection of HTTP/2 (RFC 9113), as much of it as gRPC needs, for either side.
+"""An HTTP/2 connection (RFC 9113), for either side, with only the features that gRPC needs.
 
-Frames of data take a short way: their nine bytes are read and written here, and their messages reach the call within
-the same callback of the event loop. A large one is passed on piece by piece as it arrives, so that the call can report
-progress on a slow link. All other frames are read by the library ``hyperframe``.
+DATA frames take a fast path: their nine-byte header is read and written here, and their messages reach the call within
+the same event loop callback. A large frame is passed on in pieces as it arrives, so that the call can report progress
+on a slow link. The ``hyperframe`` library parses all other frames.
 
-Whatever the other side sends, it costs at most its connection, and bounded memory: a frame, a block of headers, and a
-message for each call. Only the end that dials begins calls.
+Whatever a peer sends costs at most its connection and bounded memory: one frame, one header block, and one message per
+call. Only the side that dialled starts calls.
 """
 
 from __future__ import annotations
@@ -28,24 +28,25 @@ if TYPE_CHECKING:
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 HEAD = struct.Struct(">IBI")
-"""Of a frame: its length, shifted by a byte that holds its type; flags; the call."""
+"""A frame header: the length and type packed into one number, the flags, and the stream id."""
 DATA, HEADERS, WINDOW_UPDATE = 0, 1, 8
 END_STREAM, END_HEADERS, PADDED = 1, 4, 8
 NO_ERROR, PROTOCOL_ERROR, REFUSED_STREAM, CANCEL = 0, 1, 7, 8
 NUMBER_MAX = 2**31 - 1
-"""Of calls, and of windows."""
+"""The maximum stream id, and the maximum window size."""
 FIRST_WINDOW, FIRST_FRAME_BYTES, LARGEST_FRAME_BYTES = 65_535, 16_384, 2**24 - 1
-"""The protocol's own: what holds until settings say otherwise, and the most that they may say."""
+"""The protocol's initial window and frame sizes, and the largest frame size that settings may allow."""
 FIRST_HEADER_TABLE_BYTES = 4_096
 
 FRAME_BYTES_MAX = 1024 * 1024
 CALL_WINDOW = 4 * 1024 * 1024
-"""What may be on its way for one call: enough for 80 MB a second where a round trip takes 50 ms. The window of the
-connection is kept wide open, so that a call that waits never holds up another."""
+"""Maximum data in flight for one call, which allows 80 MB/s at a round-trip time of 50 ms. The connection's window is
+kept wide open, so that a blocked call never holds up another."""
 CALLS_MAX = 65_536
-"""At once on a connection. What forwarded calls hold is bounded by the node that took them from its clients."""
+"""Maximum number of concurrent calls on a connection. The memory of forwarded calls is bounded by the node that
+accepted them from its clients."""
 UNREAD_ANSWERS_MAX = 100_000
-"""So many frames may come while the other side reads nothing. Each may cost an answer, which would wait in memory."""
+"""Maximum number of frames accepted while the peer reads nothing. Each may cause a response that waits in memory."""
 
 _PING = frames.PingFrame(0, b"raftmq\0\0").serialize()
 _SETTINGS_ACK = frames.SettingsFrame(0, flags=["ACK"]).serialize()
@@ -55,14 +56,16 @@ _Settings = frames.SettingsFrame
 
 
 class Violation(Exception):
-    """The other side has broken the protocol. The text says how."""
+    """The peer has violated the HTTP/2 protocol. The message says how."""
 
 
 @frozen
 class Pings:
-    """A ping is sent `every_s`, and a connection ends when nothing at all has come for `misses` such turns after one.
+    """Keepalive settings. A ping is sent every `every_s`, and the connection is closed if nothing at all arrives for
+    `misses` intervals after one.
 
-    Turns are counted, not seconds: if this side's loop stands still, that is one turn, after which it reads first.
+    Intervals are counted, not seconds. If this side's event loop is blocked, that counts as one interval, after which
+    it reads before it checks again.
     """
 
     every_s: float
@@ -70,7 +73,7 @@ class Pings:
 
 
 class PartialBuffer:
-    """The beginning of a frame or message, until it is as long as it has to be."""
+    """Buffers the start of a frame or message until enough of it has arrived."""
 
     __slots__ = ("_wanted", "held")
 
@@ -83,7 +86,7 @@ class PartialBuffer:
         self._wanted = wanted
 
     def add(self, more: bytes | memoryview) -> bytearray | None:
-        """All that is held, once that is enough."""
+        """Append `more`, and return the whole buffer once it has the required length."""
         self.held += more
         if len(self.held) < self._wanted:
             return None
@@ -96,25 +99,26 @@ def window_update(call: int, credit: int) -> bytes:
 
 
 class Connection(asyncio.Protocol):
-    """Subclasses say how calls begin. ``ended``: gets the reason once the socket is closed."""
+    """The base class of HTTP/2 connections. Subclasses define how calls start. ``ended`` resolves to the reason once
+    the socket is closed."""
 
     def __init__(self, pings: Pings, *, dials: bool) -> None:
         self.loop = asyncio.get_running_loop()
         self.ended: asyncio.Future[str] = self.loop.create_future()
         self.reason = ""
-        """Why it is over; empty: it is not."""
+        """Why the connection has ended, or empty while it is open."""
         self.names: tuple[str, ...] | None = None
-        """What the other side's certificate stands for; None in plain text."""
+        """The DNS names in the peer's certificate, or None for plain text."""
         self.calls: dict[int, Call] = {}
         self.waiting: dict[int, Call] = {}
-        """Calls that have more to send than there was room for, in the order of their turns."""
+        """Calls with data that flow control has blocked, in round-robin order."""
         self.newest_call = 0
         self.is_paused = False
-        """The socket takes nothing for now."""
+        """Whether the socket's write buffer is full."""
         self.is_retired = False
-        """No call may begin any more, and it ends with the last one."""
+        """Whether the connection accepts no new calls, and closes after the last one."""
         self.has_timed_out = False
-        """It was closed because a ping was not answered."""
+        """Whether the connection was closed because a ping timed out."""
         # What the other side allows:
         self.window = self.call_window = FIRST_WINDOW
         self.frame_bytes = FIRST_FRAME_BYTES
@@ -122,7 +126,7 @@ class Connection(asyncio.Protocol):
         self._pings = pings
         self._dials = dials
         self._preface = b"" if dials else PREFACE
-        """What is left of it to come."""
+        """The part of the client preface that has not arrived yet."""
         self._has_settings = False
         self._unfinished = PartialBuffer()
         self._unpacker = Unpacker()
@@ -144,10 +148,10 @@ class Connection(asyncio.Protocol):
     # -- for subclasses ------------------------------------------------------------------------------------------------
 
     def on_ready(self) -> None:
-        """The other side has shown that it speaks HTTP/2."""
+        """Called when the peer's first SETTINGS frame has arrived."""
 
     def on_call(self, number: int, headers: Headers) -> None:
-        """The other side begins a call."""
+        """Called when the peer starts a call."""
         raise Violation("headers of a call that nobody has begun")
 
     # -- beginning and end ---------------------------------------------------------------------------------------------
@@ -172,7 +176,8 @@ class Connection(asyncio.Protocol):
         self._await_turn()
 
     def close(self, reason: str) -> None:
-        """End it, and fail its calls now. What was written before leaves if the socket takes it at once. Idempotent."""
+        """Close the connection and fail its calls now. Data already written is sent if the socket takes it at once.
+        This is idempotent."""
         if self.reason:
             return
         self.reason = reason
@@ -245,7 +250,7 @@ class Connection(asyncio.Protocol):
         self.loop.call_soon(self.flush)  # not from within the transport's own writing
 
     def flush(self) -> None:
-        """Send what waits, as far as there is room: a frame of each call in turn."""
+        """Send queued data as far as flow control allows, one frame per call in turn."""
         has_moved = True
         while has_moved and self.waiting and not self.is_paused:
             has_moved = False
@@ -317,7 +322,7 @@ class Connection(asyncio.Protocol):
             body = body[1 : size - body[0]]
         if (call := self.calls.get(number)) is not None:
             call.receive(body, size, is_last=bool(flags & END_STREAM))
-        elif not 0 < number <= self.newest_call:  # else it was on its way when the call ended here
+        elif not 0 < number <= self.newest_call:  # otherwise it was in flight when the call ended here
             raise Violation("data of a call that nobody has begun")
 
     def _on_frame(self, frame: frames.Frame) -> None:
@@ -381,7 +386,7 @@ class Connection(asyncio.Protocol):
         if window > NUMBER_MAX or not FIRST_FRAME_BYTES <= frame_bytes <= LARGEST_FRAME_BYTES:
             raise Violation("settings that are out of range")
         for call in self.calls.values():
-            call.window += window - self.call_window  # it may be less than nothing now
+            call.window += window - self.call_window  # it may be negative now
         self.call_window, self.frame_bytes = window, min(frame_bytes, FRAME_BYTES_MAX)
         self.calls_max = settings.get(_Settings.MAX_CONCURRENT_STREAMS, self.calls_max)
         table_bytes = settings.get(_Settings.HEADER_TABLE_SIZE, FIRST_HEADER_TABLE_BYTES)

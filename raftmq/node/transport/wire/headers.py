@@ -1,7 +1,7 @@
-"""Blocks of headers, by the library ``hpack``, and gRPC's statuses in them.
+"""Encodes and decodes header blocks with the ``hpack`` library, including gRPC statuses.
 
-What this side packs never touches HPACK's table, so a block means the same on every connection and at any time: it is
-packed once. What another such node sends is unpacked once, too.
+Blocks packed here never touch the HPACK dynamic table, so they mean the same on every connection at any time, and are
+packed only once. Blocks from another such node are likewise unpacked only once.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from google.rpc import code_pb2
 from raftmq.common.grpc_status import Trailer, WireStatus
 
 HEADERS_BYTES_MAX = 16 * 1024
-"""Of a block, packed or not. gRPC's libraries allow as much."""
+"""Maximum size of a header block, packed or not. The gRPC libraries have the same limit."""
 _KNOWN_MAX = 16
 _CODES = {str(number): name for name, number in code_pb2.Code.items()}
 _CODES_OF_HTTP = {
@@ -40,18 +40,18 @@ def pack(headers: Iterable[tuple[str, str]]) -> bytes:
 
 
 def request(method: str, authority: str, *, is_secured: bool) -> bytes:
-    """What a call begins with."""
+    """Return the packed headers of a request."""
     where = (":scheme", "https" if is_secured else "http"), (":path", method), (":authority", authority)
     return pack([(":method", "POST"), *where, _CONTENT_TYPE, ("te", "trailers")])
 
 
 RESPONSE = pack([(":status", "200"), _CONTENT_TYPE])
-"""What an answer begins with. Blocks may be joined."""
+"""The packed headers of a response. Blocks may be concatenated."""
 OK = pack([("grpc-status", "0")])
 
 
 def trailers(status: WireStatus) -> bytes:
-    """What an answer ends with."""
+    """Return the packed trailers for a status."""
     texts = [(name, _text(value)) for name, value in status.trailers]
     message = quote(status.message, _PRINTABLE, errors="replace").strip()
     return pack([("grpc-status", str(code_pb2.Code.Value(status.code))), ("grpc-message", message), *texts])
@@ -68,7 +68,7 @@ def is_http_error(headers: Headers) -> bool:
 
 
 def status_in(headers: Headers) -> WireStatus:
-    """What the last block of an answer says. Never raises: a trailer that cannot be read is left out."""
+    """Return the status in the last header block of a response. This never raises; unreadable trailers are left out."""
     if "grpc-status" not in headers:
         if is_http_error(headers):
             message = f"a proxy or another server answered with HTTP status {headers[':status'][:3]}"
@@ -84,10 +84,11 @@ def status_in(headers: Headers) -> WireStatus:
 
 
 class Unpacker:
-    """Unpacks the blocks of one connection. Each has to pass here, in its order: it may change the table.
+    """Unpacks the header blocks of one connection. Every block must pass through it in order, because it may change the
+    dynamic table.
 
-    A block is remembered if the table was empty before it and after it, and kept its size. Then it has read nothing
-    there and changed nothing, and would do the same again as long as the table is so.
+    A block is cached if the table was empty before and after it, and kept its size. Such a block neither read nor
+    changed the table, and decodes the same way as long as the table stays like that.
     """
 
     def __init__(self) -> None:
@@ -95,7 +96,7 @@ class Unpacker:
         self._known: dict[bytes, Headers] = {}
 
     def unpack(self, block: bytes) -> Headers:
-        """Raises hpack.HPACKError."""
+        """Decode a header block. Raises hpack.HPACKError."""
         if (known := self._known.get(block)) is not None:
             return known
         table = self._decoder.header_table

@@ -1,8 +1,8 @@
-"""The port at which a node listens for the others.
+"""The listening socket for connections from other nodes.
 
-The port speaks TLS, plain text, or both while a cluster moves from one to the other. A connection shows by its first
-byte which it wants. Probes (``node/transport/probe.py``, ``tls/diagnosis.py``) lean on what gRPC's own servers do, and
-so it is done here: the beginning of a TLS handshake always gets an answer, and plain text gets none where it is not
+The port accepts TLS, plain text, or both while a cluster migrates from one to the other. The first byte of a connection
+decides which. Probes (``transport/probe.py``, ``tls/diagnosis.py``) rely on the behaviour of gRPC's own servers, so
+this port matches it: the start of a TLS handshake always gets a response, and plain text gets none if it is not
 accepted.
 """
 
@@ -24,14 +24,14 @@ from raftmq.node.transport.wire import serving
 from raftmq.node.transport.wire.serving import InboundConnection
 
 ACCEPT_PAUSE_S = 0.1
-"""After the system had nothing left for a connection."""
+"""The pause after ``accept`` fails for lack of system resources."""
 _TLS_HANDSHAKE = b"\x16"
 _TLS_ALERT = b"\x15\x03\x03\x00\x02\x02\x50"
 """A record with the fatal alert "internal error"."""
 
 
 class Port:
-    """Accepts at most `connections_max` connections at a time. `begin`: see `InboundConnection`."""
+    """Accepts at most `connections_max` connections at a time. See `InboundConnection` for `begin`."""
 
     def __init__(
         self, security: Security, connections_max: int, begin: Callable[[InboundConnection, int, str], None]
@@ -45,25 +45,26 @@ class Port:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self, address: str) -> int:
-        """At ``host:port``, and return the port. Raises OSError, whose ``errno`` says why not."""
+        """Listen on ``host:port`` and return the port. Raises OSError with the ``errno`` of the failure."""
         host, _, port = address.rpartition(":")
         try:
             self._listeners = await listening_sockets(host.strip("[]"), int(port))
-        except OSError as error:  # a name that is not known yet is an address that is not there yet
+        except OSError as error:  # report an unknown name as an unavailable address
             number = errno.EADDRNOTAVAIL if isinstance(error, socket.gaierror) else error.errno or errno.EADDRINUSE
             raise OSError(number, f"cannot listen on {address}: {os.strerror(number)}") from None
         self._accepting = [asyncio.create_task(self._accept(each), name="peer port") for each in self._listeners]
         return int(self._listeners[0].getsockname()[1])
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """`work` ends with the port at the latest."""
+        """Run `work` in a task that is cancelled when the port closes."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     async def close(self) -> None:
-        """Stop listening, and only then cut the connections: whoever asks next why, is refused. Idempotent."""
+        """Stop listening, and only then close the connections, so that a peer's following probe is refused. This is
+        idempotent."""
         await _cancel(self._accepting)
         for listener in self._listeners:
             listener.close()
@@ -81,7 +82,7 @@ class Port:
                 continue
             arrival.setblocking(False)
             if self._sockets >= self._connections_max:
-                # Not without a word: a connection that ends so is taken as the proof that this process is gone.
+                # Send something first: a silently closed connection counts as proof that this process is dead.
                 _turn_away(arrival, GoAwayFrame(0).serialize() if self._security.answering() is None else _TLS_ALERT)
                 continue
             self._sockets += 1
@@ -90,7 +91,7 @@ class Port:
     async def _serve(self, arrival: socket.socket, address: str) -> None:
         connection = InboundConnection(address, self._begin)
         try:
-            with suppress(OSError):  # TimeoutError and what TLS raises, too
+            with suppress(OSError):  # includes TimeoutError and TLS errors
                 async with asyncio.timeout(serving.ARRIVAL_S):
                     await self._hand_over(arrival, connection)
                 await asyncio.wait((connection.ended,), timeout=serving.ARRIVAL_S)

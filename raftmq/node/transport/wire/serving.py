@@ -1,4 +1,4 @@
-"""The side that listens: connections that were accepted, and the calls on them."""
+"""The server side: inbound connections from other nodes, and the calls on them."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from raftmq.node.transport.wire.connection import CALLS_MAX, REFUSED_STREAM, Con
 from raftmq.node.transport.wire.headers import Headers
 
 ARRIVAL_S = 10.0
-"""For a connection to show what it speaks, and for the first message of a call to come. A large message gets this
-time again for as long as ``CREDIT_BYTES`` of it arrive in each such period."""
+"""Timeout for a connection's handshake, and for the first message of a call. For a large message it is renewed as long
+as ``CREDIT_BYTES`` arrive in each period."""
 PINGS = Pings(every_s=10.0, misses=2)
-"""They only free the connections of peers that have vanished."""
+"""These pings only free the connections of peers that have vanished."""
 
 Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
 
 class InboundConnection(Connection):
-    """`begin`: makes the `InboundCall` for the number and the method of a new call."""
+    """An accepted connection. `begin` creates the `InboundCall` for the stream id and method of each new call."""
 
     def __init__(self, address: str, begin: Callable[[InboundConnection, int, str], None]) -> None:
         super().__init__(PINGS, dials=False)
         self.address = address
-        """Of the other side."""
+        """The peer's address."""
         self.is_ready = False
         self.request_headers: Headers = {}
         """The headers of the newest call, for `begin` to read."""
@@ -63,7 +63,7 @@ class InboundCall(Call):
         self._arrival = connection.loop.call_later(ARRIVAL_S, self._check_arrival, 0)
 
     def arrived(self) -> None:
-        """Its first message is there, or will not be needed."""
+        """Cancel the arrival timeout, because the first message has arrived or is not needed."""
         self._arrival.cancel()
 
     def _check_arrival(self, received_before: int) -> None:
@@ -84,7 +84,7 @@ class InboundCall(Call):
         self.arrived()
 
     def begin(self, metadata: bytes = b"") -> None:
-        """Send the headers of the answer, unless they have been."""
+        """Send the response headers, unless they were already sent."""
         if not self._has_begun and self.is_open:
             self._has_begun = True
             self.send_headers(headers.RESPONSE + metadata)
@@ -94,7 +94,7 @@ class InboundCall(Call):
         self.send(message)
 
     def finish(self, error: Exception | None = None) -> None:
-        """End it with a status. Of a bug the other side is told an id, which stands in the log."""
+        """End the call with a status. For a bug, the peer gets only an error id that refers to the log."""
         self.arrived()
         if not self.is_open:
             return
@@ -108,14 +108,16 @@ class InboundCall(Call):
 
 @frozen
 class Method:
+    """A gRPC method that takes a single request, with its request type and its handler."""
+
     name: str
     request: type[Message]
     serve: Callable[[Any, Request], Awaitable[None]]
-    """Gives the answers to a request. What it raises becomes the status."""
+    """Sends the responses to a request. Any exception becomes the call's status."""
 
 
 class Request(InboundCall):
-    """A call with one request. The task that answers it is cancelled when the caller gives up."""
+    """An inbound call with a single request. Its handler task is cancelled when the caller cancels."""
 
     def __init__(
         self, connection: InboundConnection, number: int, method: Method, counts: CallCounts, spawn: Spawn
@@ -152,7 +154,7 @@ class Request(InboundCall):
             self._has_left.set()
 
     async def answer_in_turn(self, message: bytes) -> None:
-        """Return when it has left."""
+        """Send a response and wait until it has been written."""
         self.answer(message)
         if not self.has_room:
             self._has_left = asyncio.Event()
