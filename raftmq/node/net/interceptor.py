@@ -152,7 +152,7 @@ class CallInterceptor(aio.ServerInterceptor):  # type: ignore[type-arg]  # canno
         async def admitted(request: Any, context: Context) -> Any:
             if self._in_flight >= self._limits.calls:
                 raise Overloaded(
-                    f"{self._limits.calls} calls are under way on this node already", retry_after_ms=RETRY_AFTER_MS
+                    f"{self._limits.calls} calls are already in flight on this node", retry_after_ms=RETRY_AFTER_MS
                 )
             self._in_flight += 1
             try:

@@ -374,7 +374,7 @@ class Driver:
             entries = self._store.read_entries(order.generation, order.first, order.last, order.max_bytes)
         except StorageError as error:
             self._post(partial(self._read_failed, order, error))
-        except Exception as error:  # noqa: BLE001  unanswered, the one who waits for these entries would wait for ever
+        except Exception as error:  # noqa: BLE001  otherwise the reader of these entries would wait forever
             self._post(partial(self.fail, error))
         else:
             self._post(partial(self._read_back, ReadResult(order, tuple(entries))))

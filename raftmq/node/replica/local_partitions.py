@@ -336,7 +336,7 @@ class LocalPartitions(PartitionReader):
         while (bounds := self._bounds(self._led(group_id))).log_start_offset < before:
             now = self._clock.tick()
             if now >= deadline:
-                raise DeadlineExceeded("queue groups have yet to put aside the messages that they have under way")
+                raise DeadlineExceeded("queue groups are still copying their in-flight messages out of the log")
             trim = self.replicas.maintenance.deletion(group_id, before, now)
             if trim is None:
                 await asyncio.sleep(ROOM_LOOK_MS / 1000)

@@ -379,8 +379,8 @@ class LogMaintenance:
             if queues.bound(min(before, queues.known_below())) < before:
                 if not self._hold(group_id, before):
                     raise PreconditionFailed(
-                        "queue groups have messages under way, delayed or parked, and there is no room to keep those "
-                        "beside the log",
+                        "queue groups have in-flight, delayed or parked messages, and there is no capacity to keep "
+                        "them outside the log",
                         field="before_offset",
                     )
                 return None

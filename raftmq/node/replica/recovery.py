@@ -130,7 +130,8 @@ def _scan(row: ReplicaRow, store: Store, applied: LogIndex) -> _Log:
     segment = read_segment(store, row.generation)
     if segment is not None and segment.before < row.anchor.offset:
         raise StorageError(
-            f"group {row.group}: the base ends at offset {segment.before}, the log begins at {row.anchor.offset}"
+            f"group {row.group}: the compacted segment ends at offset {segment.before}, "
+            f"the log begins at {row.anchor.offset}"
         )
     return tuple(runs), last, extents, segment
 

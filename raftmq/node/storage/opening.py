@@ -40,7 +40,7 @@ FOUNDING = MarkerRecord(BootCount(0), 0, Term(0), 0)
 """The mark of a directory whose first open has not completed."""
 
 _START_OVER = (
-    "Move the directory away: the node then starts with an empty disk, as a new store that has to be admitted anew"
+    "Move the directory away: the node then starts with an empty disk, as a new store that has to be admitted again"
 )
 
 

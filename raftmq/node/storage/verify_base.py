@@ -43,7 +43,7 @@ def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, 
     (found,) = logs.held_values(generation, [ROW])
     if found is None:
         if next(logs.held(generation, b"", b"\xff"), None) is not None:
-            problem("there are rows of a base without its own")
+            problem("there are rows of a compacted segment without its own row")
         return ""
     try:
         row = SegmentRow.decode(found)
@@ -51,7 +51,7 @@ def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, 
         problem(str(error))
         return ""
     if row.before < log_begins:
-        problem(f"the base ends at offset {row.before}, the log begins at {log_begins}")
+        problem(f"the compacted segment ends at offset {row.before}, the log begins at {log_begins}")
     _Check(logs, generation, row, problem).records()
     return f"compacted: {row.records:,} records are left of those before offset {row.before:,}"
 
@@ -74,18 +74,18 @@ class _Check:
                 digest = hash_of_record(offset, value)
                 found = found.changed(kept.count, len(value), int.from_bytes(digest, "big"))
                 if not row.log_start <= offset < row.before:
-                    self._problem(f"the base has a record of offset {offset}, which lies outside of it")
+                    self._problem(f"the compacted segment has a record of offset {offset}, which lies outside of it")
                 if not isinstance(kept.content, WholeBatch):
                     self._record(offset, types_pb2.Record.FromString(kept.content), len(value), digest)
             except (CorruptSegment, DecodeError) as error:
-                self._problem(f"the base, row {key.hex()}: {error}")
+                self._problem(f"the compacted segment, row {key.hex()}: {error}")
         if found != row:
             self._problem(
-                f"the base holds {found.records} records with {found.size} bytes and digest {found.digest:032x}; its "
-                f"own row says {row.records}, {row.size} and {row.digest:032x}"
+                f"the compacted segment holds {found.records} records with {found.size} bytes "
+                f"and digest {found.digest:032x}; its own row says {row.records}, {row.size} and {row.digest:032x}"
             )
         self._expect(KEY, DELETION, self._keys, "keys")
-        self._expect(DELETION, _END, self._deletions, "deletions")
+        self._expect(DELETION, _END, self._deletions, "tombstones")
 
     def _record(self, offset: Offset, record: types_pb2.Record, size: int, digest: bytes) -> None:
         if not record.HasField("key"):
@@ -93,15 +93,17 @@ class _Check:
         key, is_deletion = hash_of_key(record.key), not record.HasField("value")
         by_key, by_offset = self._logs.held_values(self._generation, [KEY + key, deletion_key(offset)])
         if by_key != encode_indexed(offset, size, is_deletion, digest):
-            self._problem(f"the base does not know the record at offset {offset} as the newest of its key")
+            self._problem(
+                f"the compacted segment does not index the record at offset {offset} as the latest of its key"
+            )
         else:
             self._keys += 1
         if by_offset != (key if is_deletion else None):
-            self._problem(f"the base is wrong about whether the record at offset {offset} is a deletion")
+            self._problem(f"the compacted segment is wrong about whether the record at offset {offset} is a tombstone")
         else:
             self._deletions += is_deletion
 
     def _expect(self, begin: bytes, end: bytes, count: int, what: str) -> None:
         found = sum(1 for _ in self._logs.held(self._generation, begin, end))
         if found != count:
-            self._problem(f"the base knows {found} {what}, its records have {count}")
+            self._problem(f"the compacted segment knows {found} {what}, its records have {count}")

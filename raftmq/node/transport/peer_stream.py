@@ -219,7 +219,7 @@ class PeerLink:
             self._cut = ""
             try:
                 was_up = await self._dial()
-            except Exception as error:  # noqa: BLE001  a bug that costs a stream must not cost the peer, for good
+            except Exception as error:  # noqa: BLE001  a bug that costs a stream must not disconnect the peer forever
                 _log.error("stream to a peer failed", **self._name, exc_info=error)
                 was_up = False
             failures = 0 if was_up else failures + 1

@@ -232,7 +232,7 @@ class LogCleaner:
             return False
         try:
             made = await self._reader.read(
-                partial(make_slice, order=order, breathe=breathe), order.generation, "a base"
+                partial(make_slice, order=order, breathe=breathe), order.generation, "the compacted segment"
             )
         except (DataLoss, Unavailable) as error:
             self._failure(replica, compaction_state, order, error)

@@ -235,9 +235,9 @@ class Expiry:
         generation = replica.generation
         try:
             find = partial(oldest_record, generation=generation, begin=self._oldest.get(generation, segment.log_start))
-            begin = self._oldest[generation] = await self._reader.read(find, generation, "a base")
+            begin = self._oldest[generation] = await self._reader.read(find, generation, "the compacted segment")
             work = partial(expired_before, generation=generation, until_ms=until_ms, spare=spare, begin=begin)
-            start = await self._reader.read(work, generation, "a base")
+            start = await self._reader.read(work, generation, "the compacted segment")
         except RaftmqError:
             return False  # the log cleaner or a reader will run into the same error
         if self._replicas.group(group_id) is not replica or not replica.can_serve():

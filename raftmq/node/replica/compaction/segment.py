@@ -217,7 +217,7 @@ class _SliceBuilder:
         for (offset, _), key, row in zip(found, keys, rows, strict=True):
             indexed = None if row is None else KeyIndexEntry.decode(row)
             if indexed is None or indexed.offset != offset:
-                raise CorruptSegment(f"the deletion at offset {offset} is not the newest record of its key")
+                raise CorruptSegment(f"the tombstone at offset {offset} is not the latest record of its key")
             self._drop(indexed)
             self._rows.append((key, None))
             self._step()
@@ -538,7 +538,7 @@ class IncomingSegment:
     def finish(self) -> tuple[bytes, bytes]:
         """Return the segment's row after the last record. Raises CorruptEntry if records are missing or different."""
         if self._so_far != self.row:
-            raise CorruptEntry(f"the records of a base are {self._so_far}, not {self.row}")
+            raise CorruptEntry(f"the records of the compacted segment are {self._so_far}, not {self.row}")
         return ROW, self.row.encode()
 
 
@@ -547,7 +547,7 @@ def _record(content: bytes) -> types_pb2.Record:
     try:
         return types_pb2.Record.FromString(content)
     except DecodeError:
-        raise CorruptSegment("a record of a base cannot be read") from None
+        raise CorruptSegment("a record of the compacted segment cannot be read") from None
 
 
 @contextmanager

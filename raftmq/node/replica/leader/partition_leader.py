@@ -114,7 +114,7 @@ class SettledBatches:
             self._in_flight.popleft()
         effects = _effects(settled)
         if self._replica.commands or not all(effects.isdisjoint(other.effects) for other in self._in_flight):
-            raise Unavailable("earlier verdicts on this partition are under way: try again", retry_after_ms=1)
+            raise Unavailable("earlier settlements on this partition are in flight: try again", retry_after_ms=1)
         objection = self._machine.queues.objection(settled, stamp[0])
         if objection:
             raise LeaseExpired(objection)

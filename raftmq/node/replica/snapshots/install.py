@@ -116,7 +116,7 @@ class IncomingSnapshot:
                 self._head, self._rows = part, []
             case SnapshotSegment(records):
                 if self._segment is None or self._end is not None:
-                    raise CorruptEntry("there is a base in a snapshot where none should be")
+                    raise CorruptEntry("a snapshot has an unexpected compacted segment")
                 return [PutHeld(self.generation, self._segment.take(records))] if records else []
             case SnapshotEntries(entries):
                 if self._segment is not None and self._end is None:

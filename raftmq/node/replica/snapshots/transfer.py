@@ -118,7 +118,7 @@ async def segment_parts(
     """Yield all records of a segment, which must not change meanwhile. Raises DataLoss or Unavailable."""
     offset, most = Offset(0), min(part_bytes, SEGMENT_PART_BYTES)
     while records := await reader.read(
-        partial(read_part, generation=generation, offset=offset, max_bytes=most), generation, "a base"
+        partial(read_part, generation=generation, offset=offset, max_bytes=most), generation, "the compacted segment"
     ):
         offset = Offset(records[-1][0] + 1)
         yield SnapshotSegment(records)
