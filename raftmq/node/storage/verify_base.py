@@ -1,9 +1,9 @@
-"""Is the base of a compacted partition whole? Its rows are read once, and say what the others must be.
+"""Verifies the compacted segment of a partition. Its records are read once, and determine all its other rows.
 
-record     checksum, an offset that the base may have, and the row of its key leads to it
-digest     the sum of the records' hashes, their number and size, is what the base's own row says
-key        for each key a record has, and for no other
-deletion   the same for records without a value
+record      has a valid checksum and an offset within the segment, and its key's row points to it
+digest      the sum of the records' hashes, their number and their size match the segment's row
+key         there is one row for each key of a record, and no other
+tombstone   there is one row for each record without a value, and no other
 """
 
 from __future__ import annotations
@@ -32,16 +32,18 @@ from raftmq.node.storage.reading import StoredLogs
 from raftmq.v1 import types_pb2
 
 _END = b"\4"
-"""After all kinds of rows."""
+"""A key that sorts after all kinds of rows."""
 
 
 def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, problem: Callable[[str], None]) -> str:
-    """Call `problem` for everything that is wrong. Returns a note, empty where there is no base. Raises StorageError
-    where it cannot be read on. `log_begins`: the first offset in the replica's log."""
+    """Call `problem` for each defect, and return a summary, which is empty if there is no segment.
+
+    `log_begins` is the first offset in the replica's log. Raises StorageError if reading cannot continue.
+    """
     (found,) = logs.held_values(generation, [ROW])
     if found is None:
         if next(logs.held(generation, b"", b"\xff"), None) is not None:
-            problem("there are rows of a base without its own")
+            problem("there are rows of a compacted segment without its own row")
         return ""
     try:
         row = SegmentRow.decode(found)
@@ -49,7 +51,7 @@ def check_segment(logs: StoredLogs, generation: Generation, log_begins: Offset, 
         problem(str(error))
         return ""
     if row.before < log_begins:
-        problem(f"the base ends at offset {row.before}, the log begins at {log_begins}")
+        problem(f"the compacted segment ends at offset {row.before}, the log begins at {log_begins}")
     _Check(logs, generation, row, problem).records()
     return f"compacted: {row.records:,} records are left of those before offset {row.before:,}"
 
@@ -72,18 +74,18 @@ class _Check:
                 digest = hash_of_record(offset, value)
                 found = found.changed(kept.count, len(value), int.from_bytes(digest, "big"))
                 if not row.log_start <= offset < row.before:
-                    self._problem(f"the base has a record of offset {offset}, which lies outside of it")
+                    self._problem(f"the compacted segment has a record of offset {offset}, which lies outside of it")
                 if not isinstance(kept.content, WholeBatch):
                     self._record(offset, types_pb2.Record.FromString(kept.content), len(value), digest)
             except (CorruptSegment, DecodeError) as error:
-                self._problem(f"the base, row {key.hex()}: {error}")
+                self._problem(f"the compacted segment, row {key.hex()}: {error}")
         if found != row:
             self._problem(
-                f"the base holds {found.records} records with {found.size} bytes and digest {found.digest:032x}; its "
-                f"own row says {row.records}, {row.size} and {row.digest:032x}"
+                f"the compacted segment holds {found.records} records with {found.size} bytes "
+                f"and digest {found.digest:032x}; its own row says {row.records}, {row.size} and {row.digest:032x}"
             )
         self._expect(KEY, DELETION, self._keys, "keys")
-        self._expect(DELETION, _END, self._deletions, "deletions")
+        self._expect(DELETION, _END, self._deletions, "tombstones")
 
     def _record(self, offset: Offset, record: types_pb2.Record, size: int, digest: bytes) -> None:
         if not record.HasField("key"):
@@ -91,15 +93,17 @@ class _Check:
         key, is_deletion = hash_of_key(record.key), not record.HasField("value")
         by_key, by_offset = self._logs.held_values(self._generation, [KEY + key, deletion_key(offset)])
         if by_key != encode_indexed(offset, size, is_deletion, digest):
-            self._problem(f"the base does not know the record at offset {offset} as the newest of its key")
+            self._problem(
+                f"the compacted segment does not index the record at offset {offset} as the latest of its key"
+            )
         else:
             self._keys += 1
         if by_offset != (key if is_deletion else None):
-            self._problem(f"the base is wrong about whether the record at offset {offset} is a deletion")
+            self._problem(f"the compacted segment is wrong about whether the record at offset {offset} is a tombstone")
         else:
             self._deletions += is_deletion
 
     def _expect(self, begin: bytes, end: bytes, count: int, what: str) -> None:
         found = sum(1 for _ in self._logs.held(self._generation, begin, end))
         if found != count:
-            self._problem(f"the base knows {found} {what}, its records have {count}")
+            self._problem(f"the compacted segment knows {found} {what}, its records have {count}")
